@@ -206,6 +206,10 @@ const (
 	Format_FORMAT_ARROW Format = 5
 	// Each file is one record, with the columns path, size and content. An output needs no size.
 	Format_FORMAT_FILES Format = 6
+	// A Delta Lake table.
+	Format_FORMAT_DELTA Format = 7
+	// An Apache Iceberg table.
+	Format_FORMAT_ICEBERG Format = 8
 )
 
 // Enum value maps for Format.
@@ -218,6 +222,8 @@ var (
 		4: "FORMAT_PARQUET",
 		5: "FORMAT_ARROW",
 		6: "FORMAT_FILES",
+		7: "FORMAT_DELTA",
+		8: "FORMAT_ICEBERG",
 	}
 	Format_value = map[string]int32{
 		"FORMAT_UNSPECIFIED": 0,
@@ -227,6 +233,8 @@ var (
 		"FORMAT_PARQUET":     4,
 		"FORMAT_ARROW":       5,
 		"FORMAT_FILES":       6,
+		"FORMAT_DELTA":       7,
+		"FORMAT_ICEBERG":     8,
 	}
 )
 
@@ -3380,7 +3388,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\aResults\x12\x17\n" +
 	"\x13RESULTS_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rRESULTS_FINAL\x10\x01\x12\x13\n" +
-	"\x0fRESULTS_CHANGES\x10\x02*\x8b\x01\n" +
+	"\x0fRESULTS_CHANGES\x10\x02*\xb1\x01\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fFORMAT_LINES\x10\x01\x12\x0e\n" +
@@ -3389,7 +3397,9 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\vFORMAT_JSON\x10\x03\x12\x12\n" +
 	"\x0eFORMAT_PARQUET\x10\x04\x12\x10\n" +
 	"\fFORMAT_ARROW\x10\x05\x12\x10\n" +
-	"\fFORMAT_FILES\x10\x06*\x83\x01\n" +
+	"\fFORMAT_FILES\x10\x06\x12\x10\n" +
+	"\fFORMAT_DELTA\x10\a\x12\x12\n" +
+	"\x0eFORMAT_ICEBERG\x10\b*\x83\x01\n" +
 	"\vCompression\x12\x1b\n" +
 	"\x17COMPRESSION_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10COMPRESSION_NONE\x10\x01\x12\x14\n" +

@@ -655,6 +655,8 @@ type Plan struct {
 	FileEncoding *EncodeStep `protobuf:"bytes,61,opt,name=file_encoding,json=fileEncoding,proto3" json:"file_encoding,omitempty"`
 	// The extension of the output folder's numbered files, such as `.csv.gz`.
 	PartExtension string `protobuf:"bytes,62,opt,name=part_extension,json=partExtension,proto3" json:"part_extension,omitempty"`
+	// Absent unless the output is a Delta or Iceberg table.
+	OutputTable   *OutputTable `protobuf:"bytes,520,opt,name=output_table,json=outputTable,proto3" json:"output_table,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -899,6 +901,86 @@ func (x *Plan) GetPartExtension() string {
 	return ""
 }
 
+func (x *Plan) GetOutputTable() *OutputTable {
+	if x != nil {
+		return x.OutputTable
+	}
+	return nil
+}
+
+// OutputTable is a Delta or Iceberg table that a job writes to, as its planner has found it.
+type OutputTable struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The folder of the table's files.
+	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
+	// The table's ID; empty if the job creates the table.
+	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	// The version that an overwrite replaces.
+	Version int64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	// The table's columns. For a new table they are the result's, and absent if those are unknown.
+	Columns       []*LakeField `protobuf:"bytes,4,rep,name=columns,proto3" json:"columns,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OutputTable) Reset() {
+	*x = OutputTable{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OutputTable) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OutputTable) ProtoMessage() {}
+
+func (x *OutputTable) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OutputTable.ProtoReflect.Descriptor instead.
+func (*OutputTable) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *OutputTable) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+func (x *OutputTable) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *OutputTable) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *OutputTable) GetColumns() []*LakeField {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
 // LakeSnapshot is one version of a Delta or Iceberg table.
 type LakeSnapshot struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -918,7 +1000,7 @@ type LakeSnapshot struct {
 
 func (x *LakeSnapshot) Reset() {
 	*x = LakeSnapshot{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[1]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -930,7 +1012,7 @@ func (x *LakeSnapshot) String() string {
 func (*LakeSnapshot) ProtoMessage() {}
 
 func (x *LakeSnapshot) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[1]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -943,7 +1025,7 @@ func (x *LakeSnapshot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeSnapshot.ProtoReflect.Descriptor instead.
 func (*LakeSnapshot) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{1}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *LakeSnapshot) GetTable() string {
@@ -1005,7 +1087,7 @@ type FileList struct {
 
 func (x *FileList) Reset() {
 	*x = FileList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[2]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1099,7 @@ func (x *FileList) String() string {
 func (*FileList) ProtoMessage() {}
 
 func (x *FileList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[2]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +1112,7 @@ func (x *FileList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileList.ProtoReflect.Descriptor instead.
 func (*FileList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{2}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *FileList) GetObject() string {
@@ -1086,7 +1168,7 @@ type Header struct {
 
 func (x *Header) Reset() {
 	*x = Header{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[3]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1098,7 +1180,7 @@ func (x *Header) String() string {
 func (*Header) ProtoMessage() {}
 
 func (x *Header) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[3]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1111,7 +1193,7 @@ func (x *Header) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Header.ProtoReflect.Descriptor instead.
 func (*Header) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{3}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Header) GetNames() []string {
@@ -1160,7 +1242,7 @@ type Column struct {
 
 func (x *Column) Reset() {
 	*x = Column{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1172,7 +1254,7 @@ func (x *Column) String() string {
 func (*Column) ProtoMessage() {}
 
 func (x *Column) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1185,7 +1267,7 @@ func (x *Column) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Column.ProtoReflect.Descriptor instead.
 func (*Column) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Column) GetName() string {
@@ -1301,7 +1383,7 @@ type Form struct {
 
 func (x *Form) Reset() {
 	*x = Form{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1395,7 @@ func (x *Form) String() string {
 func (*Form) ProtoMessage() {}
 
 func (x *Form) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1408,7 @@ func (x *Form) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Form.ProtoReflect.Descriptor instead.
 func (*Form) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Form) GetSize() int32 {
@@ -1386,7 +1468,7 @@ type Section struct {
 
 func (x *Section) Reset() {
 	*x = Section{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1398,7 +1480,7 @@ func (x *Section) String() string {
 func (*Section) ProtoMessage() {}
 
 func (x *Section) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1411,7 +1493,7 @@ func (x *Section) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Section.ProtoReflect.Descriptor instead.
 func (*Section) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Section) GetHead() int64 {
@@ -1485,7 +1567,7 @@ type Fragment struct {
 
 func (x *Fragment) Reset() {
 	*x = Fragment{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1497,7 +1579,7 @@ func (x *Fragment) String() string {
 func (*Fragment) ProtoMessage() {}
 
 func (x *Fragment) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1510,7 +1592,7 @@ func (x *Fragment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fragment.ProtoReflect.Descriptor instead.
 func (*Fragment) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Fragment) GetPath() string {
@@ -1645,7 +1727,7 @@ type LakeSchema struct {
 
 func (x *LakeSchema) Reset() {
 	*x = LakeSchema{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1657,7 +1739,7 @@ func (x *LakeSchema) String() string {
 func (*LakeSchema) ProtoMessage() {}
 
 func (x *LakeSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1670,7 +1752,7 @@ func (x *LakeSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeSchema.ProtoReflect.Descriptor instead.
 func (*LakeSchema) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LakeSchema) GetTableId() string {
@@ -1699,14 +1781,16 @@ type LakeField struct {
 	// The Parquet field ID; 0 if files are matched by name alone.
 	Id int32 `protobuf:"varint,4,opt,name=id,proto3" json:"id,omitempty"`
 	// The names that the field may have in a file without field IDs. Default: `name`.
-	Stored        []string `protobuf:"bytes,5,rep,name=stored,proto3" json:"stored,omitempty"`
+	Stored []string `protobuf:"bytes,5,rep,name=stored,proto3" json:"stored,omitempty"`
+	// In an OutputTable: NULL is not allowed.
+	Required      bool `protobuf:"varint,520,opt,name=required,proto3" json:"required,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LakeField) Reset() {
 	*x = LakeField{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1718,7 +1802,7 @@ func (x *LakeField) String() string {
 func (*LakeField) ProtoMessage() {}
 
 func (x *LakeField) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1731,7 +1815,7 @@ func (x *LakeField) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeField.ProtoReflect.Descriptor instead.
 func (*LakeField) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LakeField) GetName() string {
@@ -1769,6 +1853,13 @@ func (x *LakeField) GetStored() []string {
 	return nil
 }
 
+func (x *LakeField) GetRequired() bool {
+	if x != nil {
+		return x.Required
+	}
+	return false
+}
+
 // LakeFile is what a table's log says about one of its files.
 type LakeFile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1784,7 +1875,7 @@ type LakeFile struct {
 
 func (x *LakeFile) Reset() {
 	*x = LakeFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1796,7 +1887,7 @@ func (x *LakeFile) String() string {
 func (*LakeFile) ProtoMessage() {}
 
 func (x *LakeFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1809,7 +1900,7 @@ func (x *LakeFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeFile.ProtoReflect.Descriptor instead.
 func (*LakeFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LakeFile) GetRows() int64 {
@@ -1846,7 +1937,7 @@ type LakeValue struct {
 
 func (x *LakeValue) Reset() {
 	*x = LakeValue{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1858,7 +1949,7 @@ func (x *LakeValue) String() string {
 func (*LakeValue) ProtoMessage() {}
 
 func (x *LakeValue) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1871,7 +1962,7 @@ func (x *LakeValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeValue.ProtoReflect.Descriptor instead.
 func (*LakeValue) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LakeValue) GetColumn() uint32 {
@@ -1911,7 +2002,7 @@ type LakeDeletes struct {
 
 func (x *LakeDeletes) Reset() {
 	*x = LakeDeletes{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1923,7 +2014,7 @@ func (x *LakeDeletes) String() string {
 func (*LakeDeletes) ProtoMessage() {}
 
 func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1936,7 +2027,7 @@ func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeDeletes.ProtoReflect.Descriptor instead.
 func (*LakeDeletes) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LakeDeletes) GetKind() int32 {
@@ -2009,7 +2100,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2112,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2125,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Partition) GetTopic() string {
@@ -2140,7 +2231,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2152,7 +2243,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2165,7 +2256,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StagePlan) GetName() string {
@@ -2330,7 +2421,7 @@ type ListedTable struct {
 
 func (x *ListedTable) Reset() {
 	*x = ListedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2342,7 +2433,7 @@ func (x *ListedTable) String() string {
 func (*ListedTable) ProtoMessage() {}
 
 func (x *ListedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2355,7 +2446,7 @@ func (x *ListedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedTable.ProtoReflect.Descriptor instead.
 func (*ListedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListedTable) GetTable() *Table {
@@ -2402,7 +2493,7 @@ type Calls struct {
 
 func (x *Calls) Reset() {
 	*x = Calls{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2414,7 +2505,7 @@ func (x *Calls) String() string {
 func (*Calls) ProtoMessage() {}
 
 func (x *Calls) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2427,7 +2518,7 @@ func (x *Calls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Calls.ProtoReflect.Descriptor instead.
 func (*Calls) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Calls) GetStep() uint32 {
@@ -2487,7 +2578,7 @@ type Runs struct {
 
 func (x *Runs) Reset() {
 	*x = Runs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2499,7 +2590,7 @@ func (x *Runs) String() string {
 func (*Runs) ProtoMessage() {}
 
 func (x *Runs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2512,7 +2603,7 @@ func (x *Runs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Runs.ProtoReflect.Descriptor instead.
 func (*Runs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Runs) GetOfItems() bool {
@@ -2551,7 +2642,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2563,7 +2654,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2576,7 +2667,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -2621,7 +2712,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2633,7 +2724,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2646,7 +2737,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -2710,7 +2801,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2722,7 +2813,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2735,7 +2826,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -2825,7 +2916,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2837,7 +2928,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2850,7 +2941,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -3142,7 +3233,7 @@ type GroupStep struct {
 
 func (x *GroupStep) Reset() {
 	*x = GroupStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3154,7 +3245,7 @@ func (x *GroupStep) String() string {
 func (*GroupStep) ProtoMessage() {}
 
 func (x *GroupStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3167,7 +3258,7 @@ func (x *GroupStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStep.ProtoReflect.Descriptor instead.
 func (*GroupStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 // BlankStep replaces the values of some columns by NULL, because no later query uses them.
@@ -3183,7 +3274,7 @@ type BlankStep struct {
 
 func (x *BlankStep) Reset() {
 	*x = BlankStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3195,7 +3286,7 @@ func (x *BlankStep) String() string {
 func (*BlankStep) ProtoMessage() {}
 
 func (x *BlankStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3208,7 +3299,7 @@ func (x *BlankStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlankStep.ProtoReflect.Descriptor instead.
 func (*BlankStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *BlankStep) GetNames() []string {
@@ -3236,7 +3327,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3248,7 +3339,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3261,7 +3352,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -3284,7 +3375,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3296,7 +3387,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3309,7 +3400,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SavedTable) GetName() string {
@@ -3341,7 +3432,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3353,7 +3444,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3366,7 +3457,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -3411,7 +3502,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3423,7 +3514,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3436,7 +3527,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -3506,7 +3597,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3518,7 +3609,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3531,7 +3622,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -3622,7 +3713,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3634,7 +3725,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3647,7 +3738,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -3754,7 +3845,7 @@ type TimeProbe struct {
 
 func (x *TimeProbe) Reset() {
 	*x = TimeProbe{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3766,7 +3857,7 @@ func (x *TimeProbe) String() string {
 func (*TimeProbe) ProtoMessage() {}
 
 func (x *TimeProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3779,7 +3870,7 @@ func (x *TimeProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeProbe.ProtoReflect.Descriptor instead.
 func (*TimeProbe) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TimeProbe) GetAfter() uint32 {
@@ -3808,7 +3899,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3820,7 +3911,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3833,7 +3924,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -3860,7 +3951,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3872,7 +3963,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3885,7 +3976,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Window) GetStart() string {
@@ -3928,7 +4019,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3940,7 +4031,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3953,7 +4044,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -3976,14 +4067,16 @@ type OutputFile struct {
 	// The worker that wrote the file, for messages.
 	Worker string `protobuf:"bytes,4,opt,name=worker,proto3" json:"worker,omitempty"`
 	// It is a folder, and `bytes` is the size of all files in it.
-	Folder        bool `protobuf:"varint,200,opt,name=folder,proto3" json:"folder,omitempty"`
+	Folder bool `protobuf:"varint,200,opt,name=folder,proto3" json:"folder,omitempty"`
+	// In the first file of an attempt: the columns that it was written for, if the OutputTable has none.
+	Columns       []*LakeField `protobuf:"bytes,520,rep,name=columns,proto3" json:"columns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3995,7 +4088,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4008,7 +4101,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -4046,6 +4139,13 @@ func (x *OutputFile) GetFolder() bool {
 	return false
 }
 
+func (x *OutputFile) GetColumns() []*LakeField {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
 // CommitList lists the changes that a commit makes.
 type CommitList struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4061,7 +4161,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4073,7 +4173,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4086,7 +4186,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -4163,7 +4263,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4175,7 +4275,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4188,7 +4288,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -4363,7 +4463,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4375,7 +4475,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4388,7 +4488,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -4434,7 +4534,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4446,7 +4546,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4459,7 +4559,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -4498,7 +4598,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4510,7 +4610,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4523,7 +4623,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -4587,7 +4687,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4599,7 +4699,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4612,7 +4712,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -4728,7 +4828,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4740,7 +4840,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4753,7 +4853,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Selection) GetTable() string {
@@ -4796,7 +4896,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4808,7 +4908,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4821,7 +4921,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Condition) GetOperator() string {
@@ -4873,7 +4973,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4885,7 +4985,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4898,7 +4998,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Table) GetName() string {
@@ -4974,7 +5074,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4986,7 +5086,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4999,7 +5099,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -5092,7 +5192,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5104,7 +5204,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5117,7 +5217,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -5157,7 +5257,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5169,7 +5269,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5182,7 +5282,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -5242,7 +5342,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5254,7 +5354,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5267,7 +5367,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -5312,7 +5412,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5324,7 +5424,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5337,7 +5437,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -5398,7 +5498,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5410,7 +5510,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5423,7 +5523,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -5459,7 +5559,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5471,7 +5571,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5484,7 +5584,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -5519,7 +5619,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5531,7 +5631,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5544,7 +5644,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -5622,7 +5722,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5634,7 +5734,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5647,7 +5747,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -5689,7 +5789,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\x9a\v\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xdd\v\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -5726,7 +5826,13 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"partitions\x12=\n" +
 	"\tsnapshots\x18\xfe\x03 \x03(\v2\x1e.millrace.work.v1.LakeSnapshotR\tsnapshots\x12A\n" +
 	"\rfile_encoding\x18= \x01(\v2\x1c.millrace.work.v1.EncodeStepR\ffileEncoding\x12%\n" +
-	"\x0epart_extension\x18> \x01(\tR\rpartExtension\"\xa0\x01\n" +
+	"\x0epart_extension\x18> \x01(\tR\rpartExtension\x12A\n" +
+	"\foutput_table\x18\x88\x04 \x01(\v2\x1d.millrace.work.v1.OutputTableR\voutputTable\"\x86\x01\n" +
+	"\vOutputTable\x12\x16\n" +
+	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\x03R\aversion\x125\n" +
+	"\acolumns\x18\x04 \x03(\v2\x1b.millrace.work.v1.LakeFieldR\acolumns\"\xa0\x01\n" +
 	"\fLakeSnapshot\x12\x14\n" +
 	"\x05table\x18\x01 \x01(\tR\x05table\x12+\n" +
 	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12\x0e\n" +
@@ -5798,13 +5904,14 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"LakeSchema\x12\x19\n" +
 	"\btable_id\x18\x01 \x01(\tR\atableId\x123\n" +
-	"\x06fields\x18\x02 \x03(\v2\x1b.millrace.work.v1.LakeFieldR\x06fields\"\x94\x01\n" +
+	"\x06fields\x18\x02 \x03(\v2\x1b.millrace.work.v1.LakeFieldR\x06fields\"\xb1\x01\n" +
 	"\tLakeField\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x127\n" +
 	"\bchildren\x18\x03 \x03(\v2\x1b.millrace.work.v1.LakeFieldR\bchildren\x12\x0e\n" +
 	"\x02id\x18\x04 \x01(\x05R\x02id\x12\x16\n" +
-	"\x06stored\x18\x05 \x03(\tR\x06stored\"\x8c\x01\n" +
+	"\x06stored\x18\x05 \x03(\tR\x06stored\x12\x1b\n" +
+	"\brequired\x18\x88\x04 \x01(\bR\brequired\"\x8c\x01\n" +
 	"\bLakeFile\x12\x12\n" +
 	"\x04rows\x18\x01 \x01(\x03R\x04rows\x123\n" +
 	"\x06values\x18\x02 \x03(\v2\x1b.millrace.work.v1.LakeValueR\x06values\x127\n" +
@@ -5983,14 +6090,15 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04kind\x18\x04 \x01(\x0e2\x1c.millrace.work.v1.WindowKindR\x04kind\"A\n" +
 	"\n" +
 	"CommitStep\x123\n" +
-	"\x05phase\x18\x01 \x01(\x0e2\x1d.millrace.work.v1.CommitPhaseR\x05phase\"}\n" +
+	"\x05phase\x18\x01 \x01(\x0e2\x1d.millrace.work.v1.CommitPhaseR\x05phase\"\xb5\x01\n" +
 	"\n" +
 	"OutputFile\x12\x14\n" +
 	"\x05aside\x18\x01 \x01(\tR\x05aside\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x16\n" +
 	"\x06worker\x18\x04 \x01(\tR\x06worker\x12\x17\n" +
-	"\x06folder\x18\xc8\x01 \x01(\bR\x06folder\"\xa5\x01\n" +
+	"\x06folder\x18\xc8\x01 \x01(\bR\x06folder\x126\n" +
+	"\acolumns\x18\x88\x04 \x03(\v2\x1b.millrace.work.v1.LakeFieldR\acolumns\"\xa5\x01\n" +
 	"\n" +
 	"CommitList\x122\n" +
 	"\x05files\x18\x01 \x03(\v2\x1c.millrace.work.v1.OutputFileR\x05files\x12\x16\n" +
@@ -6218,7 +6326,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -6230,196 +6338,200 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(OutUse)(0),                       // 7: millrace.work.v1.OutUse
 	(FunctionPhase)(0),                // 8: millrace.work.v1.FunctionPhase
 	(*Plan)(nil),                      // 9: millrace.work.v1.Plan
-	(*LakeSnapshot)(nil),              // 10: millrace.work.v1.LakeSnapshot
-	(*FileList)(nil),                  // 11: millrace.work.v1.FileList
-	(*Header)(nil),                    // 12: millrace.work.v1.Header
-	(*Column)(nil),                    // 13: millrace.work.v1.Column
-	(*Form)(nil),                      // 14: millrace.work.v1.Form
-	(*Section)(nil),                   // 15: millrace.work.v1.Section
-	(*Fragment)(nil),                  // 16: millrace.work.v1.Fragment
-	(*LakeSchema)(nil),                // 17: millrace.work.v1.LakeSchema
-	(*LakeField)(nil),                 // 18: millrace.work.v1.LakeField
-	(*LakeFile)(nil),                  // 19: millrace.work.v1.LakeFile
-	(*LakeValue)(nil),                 // 20: millrace.work.v1.LakeValue
-	(*LakeDeletes)(nil),               // 21: millrace.work.v1.LakeDeletes
-	(*Partition)(nil),                 // 22: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 23: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 24: millrace.work.v1.ListedTable
-	(*Calls)(nil),                     // 25: millrace.work.v1.Calls
-	(*Runs)(nil),                      // 26: millrace.work.v1.Runs
-	(*Scan)(nil),                      // 27: millrace.work.v1.Scan
-	(*Read)(nil),                      // 28: millrace.work.v1.Read
-	(*Cut)(nil),                       // 29: millrace.work.v1.Cut
-	(*Step)(nil),                      // 30: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 31: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 32: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 33: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 34: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 35: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 36: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 37: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 38: millrace.work.v1.StreamStep
-	(*TimeProbe)(nil),                 // 39: millrace.work.v1.TimeProbe
-	(*Distinct)(nil),                  // 40: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 41: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 42: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 43: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 44: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 45: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 46: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 47: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 48: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 49: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 50: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 51: millrace.work.v1.Condition
-	(*Table)(nil),                     // 52: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 53: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 54: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 55: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 56: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 57: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 58: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 59: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 60: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 61: millrace.work.v1.ExistingFiles
-	nil,                               // 62: millrace.work.v1.Form.PartsEntry
-	nil,                               // 63: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 64: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 65: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 66: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 67: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 68: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 69: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 70: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 71: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 72: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 73: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 74: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 75: millrace.v1.ParquetOptions
+	(*OutputTable)(nil),               // 10: millrace.work.v1.OutputTable
+	(*LakeSnapshot)(nil),              // 11: millrace.work.v1.LakeSnapshot
+	(*FileList)(nil),                  // 12: millrace.work.v1.FileList
+	(*Header)(nil),                    // 13: millrace.work.v1.Header
+	(*Column)(nil),                    // 14: millrace.work.v1.Column
+	(*Form)(nil),                      // 15: millrace.work.v1.Form
+	(*Section)(nil),                   // 16: millrace.work.v1.Section
+	(*Fragment)(nil),                  // 17: millrace.work.v1.Fragment
+	(*LakeSchema)(nil),                // 18: millrace.work.v1.LakeSchema
+	(*LakeField)(nil),                 // 19: millrace.work.v1.LakeField
+	(*LakeFile)(nil),                  // 20: millrace.work.v1.LakeFile
+	(*LakeValue)(nil),                 // 21: millrace.work.v1.LakeValue
+	(*LakeDeletes)(nil),               // 22: millrace.work.v1.LakeDeletes
+	(*Partition)(nil),                 // 23: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 24: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 25: millrace.work.v1.ListedTable
+	(*Calls)(nil),                     // 26: millrace.work.v1.Calls
+	(*Runs)(nil),                      // 27: millrace.work.v1.Runs
+	(*Scan)(nil),                      // 28: millrace.work.v1.Scan
+	(*Read)(nil),                      // 29: millrace.work.v1.Read
+	(*Cut)(nil),                       // 30: millrace.work.v1.Cut
+	(*Step)(nil),                      // 31: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 32: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 33: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 34: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 35: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 36: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 37: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 38: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 39: millrace.work.v1.StreamStep
+	(*TimeProbe)(nil),                 // 40: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 41: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 42: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 43: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 44: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 45: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 46: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 47: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 48: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 49: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 50: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 51: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 52: millrace.work.v1.Condition
+	(*Table)(nil),                     // 53: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 54: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 55: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 56: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 57: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 58: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 59: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 60: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 61: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 62: millrace.work.v1.ExistingFiles
+	nil,                               // 63: millrace.work.v1.Form.PartsEntry
+	nil,                               // 64: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 65: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 66: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 67: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 68: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 69: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 70: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 71: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 72: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 73: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 74: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 75: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 76: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
-	16,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	23,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	67,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	68,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
-	13,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
-	13,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	67,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	69,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	45,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
-	12,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	70,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
-	17,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
-	11,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	52,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	27,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	23,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
-	12,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	22,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	10,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	60,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
-	67,  // 20: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
-	0,   // 21: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	14,  // 22: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	62,  // 23: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
-	0,   // 24: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	71,  // 25: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	22,  // 26: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
-	15,  // 27: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	19,  // 28: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
-	18,  // 29: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
-	18,  // 30: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
-	20,  // 31: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
-	21,  // 32: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
-	30,  // 33: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,   // 34: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	29,  // 35: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	30,  // 36: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,   // 37: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	67,  // 38: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	24,  // 39: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	28,  // 40: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	27,  // 41: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	25,  // 42: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	26,  // 43: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
-	52,  // 44: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	52,  // 45: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 46: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 47: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	49,  // 48: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	53,  // 49: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	54,  // 50: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	60,  // 51: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	55,  // 52: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	42,  // 53: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	38,  // 54: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	56,  // 55: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	58,  // 56: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	59,  // 57: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	36,  // 58: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	37,  // 59: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	33,  // 60: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	31,  // 61: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	32,  // 62: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	34,  // 63: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	52,  // 64: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	35,  // 65: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	48,  // 66: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	63,  // 67: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	30,  // 68: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	30,  // 69: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	30,  // 70: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	30,  // 71: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	13,  // 72: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	41,  // 73: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	64,  // 74: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	40,  // 75: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	13,  // 76: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	39,  // 77: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	30,  // 78: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	30,  // 79: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 80: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 81: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	43,  // 82: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	47,  // 83: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	46,  // 84: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	46,  // 85: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	65,  // 86: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	47,  // 87: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	66,  // 88: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	48,  // 89: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	13,  // 90: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	13,  // 91: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	52,  // 92: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	50,  // 93: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	51,  // 94: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	51,  // 95: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	13,  // 96: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	72,  // 97: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 98: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	13,  // 99: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 100: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	73,  // 101: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 102: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	74,  // 103: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	13,  // 104: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	57,  // 105: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	67,  // 106: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	67,  // 107: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	13,  // 108: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	13,  // 109: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	67,  // 110: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	75,  // 111: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	61,  // 112: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	13,  // 113: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	13,  // 114: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	14,  // 115: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	48,  // 116: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	117, // [117:117] is the sub-list for method output_type
-	117, // [117:117] is the sub-list for method input_type
-	117, // [117:117] is the sub-list for extension type_name
-	117, // [117:117] is the sub-list for extension extendee
-	0,   // [0:117] is the sub-list for field type_name
+	17,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
+	24,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	68,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	69,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	14,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
+	14,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
+	68,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	70,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	46,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	13,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
+	71,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	18,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
+	12,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
+	53,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	28,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	24,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	13,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
+	23,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	11,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
+	61,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	10,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
+	19,  // 21: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
+	68,  // 22: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
+	0,   // 23: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	15,  // 24: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
+	63,  // 25: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	0,   // 26: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	72,  // 27: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	23,  // 28: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	16,  // 29: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
+	20,  // 30: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
+	19,  // 31: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
+	19,  // 32: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
+	21,  // 33: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
+	22,  // 34: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
+	31,  // 35: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,   // 36: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	30,  // 37: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	31,  // 38: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,   // 39: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	68,  // 40: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	25,  // 41: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	29,  // 42: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	28,  // 43: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	26,  // 44: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	27,  // 45: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
+	53,  // 46: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	53,  // 47: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,   // 48: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 49: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	50,  // 50: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	54,  // 51: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	55,  // 52: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	61,  // 53: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	56,  // 54: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	43,  // 55: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	39,  // 56: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	57,  // 57: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	59,  // 58: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	60,  // 59: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	37,  // 60: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	38,  // 61: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	34,  // 62: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	32,  // 63: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	33,  // 64: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	35,  // 65: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	53,  // 66: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	36,  // 67: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	49,  // 68: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	64,  // 69: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	31,  // 70: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	31,  // 71: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	31,  // 72: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	31,  // 73: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	14,  // 74: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	42,  // 75: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	65,  // 76: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	41,  // 77: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	14,  // 78: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	40,  // 79: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	31,  // 80: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	31,  // 81: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 82: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 83: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	19,  // 84: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
+	44,  // 85: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	48,  // 86: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	47,  // 87: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	47,  // 88: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	66,  // 89: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	48,  // 90: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	67,  // 91: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	49,  // 92: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	14,  // 93: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	14,  // 94: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	53,  // 95: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	51,  // 96: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	52,  // 97: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	52,  // 98: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	14,  // 99: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	73,  // 100: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 101: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	14,  // 102: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 103: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	74,  // 104: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 105: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	75,  // 106: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	14,  // 107: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	58,  // 108: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	68,  // 109: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	68,  // 110: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	14,  // 111: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	14,  // 112: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	68,  // 113: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	76,  // 114: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	62,  // 115: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	14,  // 116: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	14,  // 117: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	15,  // 118: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	49,  // 119: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	120, // [120:120] is the sub-list for method output_type
+	120, // [120:120] is the sub-list for method input_type
+	120, // [120:120] is the sub-list for extension type_name
+	120, // [120:120] is the sub-list for extension extendee
+	0,   // [0:120] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -6427,11 +6539,11 @@ func file_millrace_work_v1_plan_proto_init() {
 	if File_millrace_work_v1_plan_proto != nil {
 		return
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[1].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[4].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[11].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[14].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[21].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[2].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[5].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[12].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[15].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[22].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -6448,14 +6560,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Group)(nil),
 		(*Step_Blank)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[29].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[30].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   58,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -99,24 +99,40 @@ type Committer interface {
 	CheckWritable(s *Snapshot) error
 	// Committed returns the last epoch that a writer has committed, or -1.
 	Committed(ctx context.Context, writer string) (int64, error)
-	// Commit makes a change exactly once, also beside other writers: it does nothing if the writer has
-	// committed this epoch or a later one. It creates the table if Change.Base is nil and there is none.
+	// NewFolder returns the folder for the files of a table that doesn't exist yet. It creates no table.
+	NewFolder(ctx context.Context) (string, error)
+	// Commit makes a change exactly once, also beside other writers: it does nothing if the change IsSettled.
+	// It creates the table if Change.Base is nil and there is none. A change without files records its epoch too.
 	Commit(ctx context.Context, c *Change) error
 }
 
 // Change is one commit.
 type Change struct {
 	Writer string // the job or the bookmark
-	Epoch  int64  // increases with each commit of the writer
+	Epoch  int64  // increases with each commit of the writer, unless After is set
+	// After, unless it is nil, is the writer's last epoch, or -1. Of all changes that follow one epoch, at most one
+	// is made, and Committed tells which.
+	After *int64
 	// Base is the snapshot that the files were written for. The commit fails if the table's columns or
 	// partitioning have changed since, or if it removes files and another writer has changed their partitions.
 	Base *Snapshot
-	// Columns and PartitionBy describe a table that the commit creates.
+	// Folder, Columns and PartitionBy describe a table that the commit creates. The folder is from NewFolder.
+	// The files have the columns' IDs already, so an Iceberg table must get exactly those. They count from 1, first
+	// through the fields of a struct or map and then through the children of each, as in Iceberg's own library.
+	Folder      string
 	Columns     []Field
 	PartitionBy []string
 	Add, Remove []*File
 	// Replaces says which partitions the commit claims, in addition to those of Remove.
 	Replaces Replaces
+}
+
+// IsSettled reports whether a commit must do nothing, given the last epoch that its writer has committed, or -1.
+func (c *Change) IsSettled(last int64) bool {
+	if c.After != nil {
+		return last != *c.After
+	}
+	return last >= c.Epoch
 }
 
 // Replaces is the part of a table that a commit replaces.

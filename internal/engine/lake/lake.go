@@ -123,7 +123,7 @@ type Change struct {
 	Columns     []Field
 	PartitionBy []string
 	Add, Remove []*File
-	// Replaces says which partitions the commit claims, in addition to those of Remove.
+	// Replaces says which partitions lose all files that Base has in them, in addition to the files of Remove.
 	Replaces Replaces
 }
 

@@ -1,0 +1,307 @@
+package delta
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/arrow-go/v18/parquet"
+	"github.com/apache/arrow-go/v18/parquet/compress"
+	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+const (
+	defaultInterval  = 100                // commits between two checkpoints
+	defaultRetention = 7 * 24 * time.Hour // of removes, which tell VACUUM what old versions still need
+	rowsPerBatch     = 4096
+	rowsPerGroup     = 1 << 16
+)
+
+// readCheckpoint passes a checkpoint's actions to apply. Of Parquet files, it reads only the given columns. It
+// reads the sidecars if "sidecar" is one of them.
+func (t *Table) readCheckpoint(ctx context.Context, c checkpoint, columns []string, apply func(action)) error {
+	sidecars, count := map[string]bool{}, 0
+	visit := func(a action) error {
+		if count++; count > maxActions {
+			return fmt.Errorf("the checkpoint has more than %d actions", maxActions)
+		}
+		if a.Sidecar != nil && slices.Contains(columns, "sidecar") {
+			sidecars[a.Sidecar.Path] = true
+		}
+		apply(a)
+		return nil
+	}
+	for _, name := range c.parts {
+		if err := t.readPart(ctx, name, columns, visit); err != nil {
+			return err
+		}
+	}
+	for _, uri := range slices.Sorted(maps.Keys(sidecars)) {
+		// A sidecar is always in this folder, also if its path is absolute and the table has moved.
+		path, err := resolve(t.inLog("_sidecars"), uri[strings.LastIndexByte(uri, '/')+1:])
+		if err != nil {
+			return err
+		}
+		if err := t.readPart(ctx, "_sidecars/"+path[strings.LastIndexByte(path, '/')+1:], columns, visit); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readPart reads one file of a checkpoint.
+func (t *Table) readPart(ctx context.Context, name string, columns []string, visit func(action) error) error {
+	const gone = "lacks the file %.200q of a checkpoint"
+	var damage error
+	if strings.HasSuffix(name, ".json") {
+		content, err := t.read(ctx, name)
+		if err != nil {
+			return t.missing(err, gone, name)
+		}
+		var actions []action
+		actions, damage = parseActions(content)
+		for _, a := range actions {
+			damage = cmp.Or(damage, visit(a))
+		}
+	} else {
+		opened, err := t.storage.Open(ctx, t.inLog(name))
+		if err != nil {
+			return t.missing(err, gone, name)
+		}
+		defer opened.Close()
+		in := &watched{ReaderAt: opened}
+		damage = readParquet(ctx, io.NewSectionReader(in, 0, opened.Size()), columns, visit)
+		if err := cmp.Or(in.failure, ctx.Err()); err != nil {
+			return t.missing(err, gone, name)
+		}
+	}
+	if damage != nil {
+		return t.damaged("%.200q: %.300v", name, damage)
+	}
+	return nil
+}
+
+// watched keeps a failure of the storage, which Arrow's reader would report like damage.
+type watched struct {
+	io.ReaderAt
+	failure error
+}
+
+// ReadAt implements io.ReaderAt.
+func (w *watched) ReadAt(p []byte, offset int64) (int, error) {
+	n, err := w.ReaderAt.ReadAt(p, offset)
+	if err != nil && !errors.Is(err, io.EOF) {
+		w.failure = err
+	}
+	return n, err
+}
+
+func readParquet(ctx context.Context, in *io.SectionReader, columns []string, visit func(action) error) (err error) {
+	defer recoverAs(&err)
+	stored, err := file.NewParquetReader(in)
+	if err != nil {
+		return err
+	}
+	stored.MetaData().FileMetaData.KeyValueMetadata = nil // so that the types don't depend on the writer
+	leaves, err := leavesOf(stored, columns, in.Size())
+	if err != nil || len(leaves) == 0 {
+		return err
+	}
+	reader, err := pqarrow.NewFileReader(stored, pqarrow.ArrowReadProperties{BatchSize: rowsPerBatch}, memory.DefaultAllocator)
+	if err != nil {
+		return err
+	}
+	missing := stored.NumRows()
+	for group := range stored.NumRowGroups() {
+		batches, err := reader.GetRecordReader(ctx, leaves, []int{group})
+		if err != nil {
+			return err
+		}
+		for missing >= 0 && ctx.Err() == nil && batches.Next() {
+			missing -= batches.RecordBatch().NumRows()
+			if err := visitRows(batches.RecordBatch(), visit); err != nil {
+				return err
+			}
+		}
+		if err := batches.Err(); err != nil {
+			return err
+		}
+		batches.Release()
+	}
+	if missing != 0 {
+		return errors.New("its rows are not those that its footer counts")
+	}
+	return nil
+}
+
+// leavesOf returns the Parquet columns of some actions. It checks them first, because Arrow's reader allocates
+// what they ask for, in goroutines whose panics would end the process.
+func leavesOf(stored *file.Reader, columns []string, size int64) (leaves []int, _ error) {
+	meta := stored.MetaData()
+	if rows := stored.NumRows(); rows < 0 || rows > maxActions {
+		return nil, fmt.Errorf("it has %d rows, and the limit is %d", rows, maxActions)
+	}
+	for i := range meta.Schema.NumColumns() {
+		leaf := meta.Schema.Column(i)
+		path := leaf.ColumnPath()
+		// Arrow reads INT96 as nanoseconds, which overflow outside the years 1678 to 2262.
+		isUnused := leaf.PhysicalType() == parquet.Types.Int96 || slices.Contains(path, "partitionValues_parsed")
+		if isUnused || !slices.Contains(columns, path[0]) {
+			continue
+		}
+		for group := range stored.NumRowGroups() {
+			chunk, err := meta.RowGroup(group).ColumnChunk(i)
+			if err != nil {
+				return nil, err
+			}
+			numbers := []int64{chunk.TotalCompressedSize(), chunk.DataPageOffset(), chunk.DictionaryPageOffset()}
+			if slices.Min(numbers) < 0 || slices.Max(numbers) > size || chunk.CryptoMetadata() != nil {
+				return nil, fmt.Errorf("its column %s is outside the file, or encrypted", path)
+			}
+		}
+		leaves = append(leaves, i)
+	}
+	return leaves, nil
+}
+
+func visitRows(batch arrow.RecordBatch, visit func(action) error) error {
+	rows := array.RecordToStructArray(batch)
+	defer rows.Release()
+	decode, err := decoderOf(rows, reflect.TypeFor[action]())
+	for i := 0; err == nil && i < rows.Len(); i++ {
+		var a action
+		if decode(i, reflect.ValueOf(&a).Elem()); a.count() > 1 {
+			return errors.New("a row has several actions")
+		} else if a.count() == 1 {
+			err = visit(a)
+		}
+	}
+	return err
+}
+
+// checkpointIfDue writes a checkpoint if enough commits have followed the last one. A failure is only logged: the
+// commit is made, and the next checkpoint makes up for this one.
+func (t *Table) checkpointIfDue(ctx context.Context, s *state) {
+	interval, err := strconv.ParseInt(s.metadata.Configuration["delta.checkpointInterval"], 10, 64)
+	if err != nil || interval < 1 {
+		interval = defaultInterval
+	}
+	t.lock.Lock()
+	defer t.lock.Unlock()
+	if s.version-max(s.checkpoint.version, t.tried) < interval {
+		return
+	}
+	t.tried = s.version
+	s, err = t.load(ctx, s.version) // another writer may have made a checkpoint since
+	if err == nil && s.version-max(s.checkpoint.version, 0) >= interval {
+		s, err = t.writeCheckpoint(ctx, s)
+	}
+	if err != nil {
+		slog.Warn("writing a checkpoint of a Delta table failed", "table", t.folder, "error", err)
+		return
+	}
+	t.latest, t.tried = s, 0
+}
+
+// writeCheckpoint writes a classic checkpoint, which every table allows. It returns the state that starts from it.
+func (t *Table) writeCheckpoint(ctx context.Context, s *state) (*state, error) {
+	live, removed, err := t.replay(ctx, s, "add", "remove")
+	if err != nil {
+		return nil, err
+	}
+	actions := s.checkpointActions(live, removed, time.Now())
+	content, err := encodeCheckpoint(actions)
+	if err != nil {
+		return nil, err
+	}
+	name := fmt.Sprintf("%020d.checkpoint.parquet", s.version)
+	if err := t.storage.Create(ctx, t.inLog(name), content); errors.Is(err, fs.ErrExist) {
+		return t.load(ctx, s.version)
+	} else if err != nil {
+		return nil, err
+	}
+	s = new(*s)
+	s.checkpoint, s.commits = checkpoint{s.version, []string{name}}, nil
+	content, _ = json.Marshal(hint{s.version, len(actions)}) // it has only numbers
+	return s, t.storage.Replace(ctx, t.inLog(hintName), content)
+}
+
+// checkpointActions returns all that a checkpoint must keep. No writer's txn expires: without it, a commit could
+// happen twice.
+func (s *state) checkpointActions(live []*add, removed []*remove, now time.Time) []action {
+	actions := []action{{Protocol: s.protocol}, {Metadata: s.metadata}}
+	for _, writer := range slices.Sorted(maps.Keys(s.txns)) {
+		actions = append(actions, action{Txn: s.txns[writer]})
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.domains)) {
+		actions = append(actions, action{Domain: s.domains[name]})
+	}
+	for _, a := range live {
+		kept := *a
+		kept.DataChange, kept.Stats = new(false), cmp.Or(a.Stats, string(a.ParsedStats))
+		actions = append(actions, action{Add: &kept})
+	}
+	retention, expires := s.metadata.retention()
+	for _, r := range removed {
+		if kept := *r; !expires || r.Deleted != nil && now.Sub(time.UnixMilli(*r.Deleted)) <= retention {
+			kept.DataChange = new(false)
+			actions = append(actions, action{Remove: &kept})
+		}
+	}
+	return actions
+}
+
+var retentionUnits = map[string]time.Duration{"second": time.Second, "minute": time.Minute, "hour": time.Hour, "day": 24 * time.Hour, "week": 7 * 24 * time.Hour}
+
+// retention returns how long checkpoints keep a remove. It reports false if the setting is not of the form
+// "interval 2 weeks": to keep a remove too long does no harm.
+func (m *metadata) retention() (time.Duration, bool) {
+	setting, ok := m.Configuration["delta.deletedFileRetentionDuration"]
+	if !ok {
+		return defaultRetention, true
+	}
+	number, name, _ := strings.Cut(strings.TrimPrefix(sqlname.Fold(setting), "interval "), " ")
+	n, err := strconv.ParseUint(number, 10, 13) // more weeks would overflow
+	unit := retentionUnits[strings.TrimSuffix(name, "s")]
+	return time.Duration(n) * unit, err == nil && unit > 0
+}
+
+func encodeCheckpoint(actions []action) ([]byte, error) {
+	rows := array.NewStructBuilder(memory.DefaultAllocator, arrowType(reflect.TypeFor[action]()).(*arrow.StructType))
+	defer rows.Release()
+	schema := arrow.NewSchema(rows.Type().(*arrow.StructType).Fields(), nil)
+	properties := parquet.NewWriterProperties(parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryDefault(false))
+	var content bytes.Buffer
+	writer, err := pqarrow.NewFileWriter(schema, &content, properties, pqarrow.DefaultWriterProps())
+	if err != nil {
+		return nil, err
+	}
+	for group := range slices.Chunk(actions, rowsPerGroup) {
+		for _, a := range group {
+			encode(rows, reflect.ValueOf(a))
+		}
+		if err := writer.Write(array.RecordFromStructArray(rows.NewStructArray(), schema)); err != nil {
+			return nil, err
+		}
+	}
+	err = writer.Close()
+	return content.Bytes(), err
+}

@@ -1,0 +1,260 @@
+package delta
+
+import (
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+)
+
+// This file converts between actions and the columns of a checkpoint, by the JSON tags of their Go types.
+
+// tagged is a field of an action.
+type tagged struct {
+	name       string
+	index      int
+	isOptional bool // its zero value is NULL
+}
+
+// unwritten lists the fields that Millrace's checkpoints don't have.
+var unwritten = []string{"commitInfo", "sidecar", "stats_parsed"}
+
+var fieldsByType sync.Map
+
+func fieldsOf(t reflect.Type) []tagged {
+	if fields, ok := fieldsByType.Load(t); ok {
+		return fields.([]tagged)
+	}
+	var fields []tagged
+	for i := range t.NumField() {
+		name, isOptional := strings.CutSuffix(t.Field(i).Tag.Get("json"), ",omitzero")
+		fields = append(fields, tagged{name, i, isOptional})
+	}
+	fieldsByType.Store(t, fields)
+	return fields
+}
+
+// decoder stores a row of a column in a zero value. NULL leaves it zero.
+type decoder func(row int, into reflect.Value)
+
+// decoderOf returns the decoder of a column for a Go type. It ignores unknown members of structs.
+func decoderOf(column arrow.Array, t reflect.Type) (decoder, error) {
+	if column.NullN() == column.Len() { // writers differ in the types of such columns
+		return func(int, reflect.Value) {}, nil
+	}
+	decode, err := valueDecoder(column, t)
+	return func(row int, into reflect.Value) {
+		if column.IsValid(row) {
+			decode(row, into)
+		}
+	}, err
+}
+
+func valueDecoder(column arrow.Array, t reflect.Type) (decoder, error) {
+	if t.Kind() == reflect.Pointer {
+		decode, err := valueDecoder(column, t.Elem())
+		return func(row int, into reflect.Value) { into.Set(reflect.New(t.Elem())); decode(row, into.Elem()) }, err
+	}
+	isInteger := t.Kind() == reflect.Int32 || t.Kind() == reflect.Int64
+	switch c := column.(type) {
+	case *array.Boolean:
+		if t.Kind() == reflect.Bool {
+			return func(row int, into reflect.Value) { into.SetBool(c.Value(row)) }, nil
+		}
+	case *array.Int32:
+		if isInteger {
+			return func(row int, into reflect.Value) { into.SetInt(int64(c.Value(row))) }, nil
+		}
+	case *array.Int64:
+		if isInteger {
+			return func(row int, into reflect.Value) { into.SetInt(c.Value(row)) }, nil
+		}
+	case *array.String:
+		if t.Kind() == reflect.String {
+			return func(row int, into reflect.Value) { into.SetString(strings.Clone(c.Value(row))) }, nil
+		}
+	case *array.Struct:
+		if t == reflect.TypeFor[parsedStats]() {
+			return func(row int, into reflect.Value) { into.SetString(string(appendJSON(nil, c, row))) }, nil
+		} else if t.Kind() == reflect.Struct {
+			return structDecoder(c, t)
+		}
+	case *array.Map:
+		if t.Kind() == reflect.Map {
+			return mapDecoder(c, t)
+		}
+	case *array.List:
+		if t.Kind() == reflect.Slice {
+			return listDecoder(c, t)
+		}
+	}
+	return nil, fmt.Errorf("has the unexpected type %s", column.DataType().Name())
+}
+
+func structDecoder(c *array.Struct, t reflect.Type) (decoder, error) {
+	var indexes []int
+	var decoders []decoder
+	for _, f := range fieldsOf(t) {
+		if i, ok := c.DataType().(*arrow.StructType).FieldIdx(f.name); ok {
+			decode, err := decoderOf(c.Field(i), t.Field(f.index).Type)
+			if err != nil {
+				return nil, fmt.Errorf("%s %w", f.name, err)
+			}
+			indexes, decoders = append(indexes, f.index), append(decoders, decode)
+		}
+	}
+	return func(row int, into reflect.Value) {
+		for i, decode := range decoders {
+			decode(row, into.Field(indexes[i]))
+		}
+	}, nil
+}
+
+func mapDecoder(c *array.Map, t reflect.Type) (decoder, error) {
+	decodeKey, err := decoderOf(c.Keys(), t.Key())
+	if err != nil {
+		return nil, err
+	}
+	decodeValue, err := decoderOf(c.Items(), t.Elem())
+	key, value := reflect.New(t.Key()).Elem(), reflect.New(t.Elem()).Elem()
+	return func(row int, into reflect.Value) {
+		into.Set(reflect.MakeMap(t))
+		for i, end := c.ValueOffsets(row); i < end; i++ {
+			value.SetZero()
+			decodeKey(int(i), key)
+			decodeValue(int(i), value)
+			into.SetMapIndex(key, value)
+		}
+	}, err
+}
+
+func listDecoder(c *array.List, t reflect.Type) (decoder, error) {
+	decode, err := decoderOf(c.ListValues(), t.Elem())
+	return func(row int, into reflect.Value) {
+		start, end := c.ValueOffsets(row)
+		into.Set(reflect.MakeSlice(t, int(end-start), int(end-start)))
+		for i := range into.Len() {
+			decode(int(start)+i, into.Index(i))
+		}
+	}, err
+}
+
+// appendJSON appends parsed statistics as a commit has them. A value without a JSON form is null.
+func appendJSON(text []byte, column arrow.Array, row int) []byte {
+	var value any
+	switch c := column.(type) {
+	case *array.Struct:
+		text = append(text, '{')
+		for i := range c.NumField() {
+			if c.Field(i).IsValid(row) {
+				name, _ := json.Marshal(c.DataType().(*arrow.StructType).Field(i).Name) // it is a string
+				text = append(appendJSON(append(append(text, name...), ':'), c.Field(i), row), ',')
+			}
+		}
+		if text[len(text)-1] == ',' {
+			text = text[:len(text)-1]
+		}
+		return append(text, '}')
+	case *array.Int64:
+		return strconv.AppendInt(text, c.Value(row), 10)
+	case *array.Int8, *array.Int16, *array.Int32, *array.Boolean:
+		return append(text, c.ValueStr(row)...)
+	case *array.Decimal128:
+		return append(text, c.Value(row).ToString(c.DataType().(*arrow.Decimal128Type).Scale)...)
+	case *array.Float32:
+		value = float64(c.Value(row))
+	case *array.Float64:
+		value = c.Value(row)
+	case *array.String:
+		value = c.Value(row)
+	case *array.Date32:
+		value = c.Value(row).ToTime().Format(time.DateOnly)
+	case *array.Timestamp:
+		of := c.DataType().(*arrow.TimestampType)
+		layout := "2006-01-02T15:04:05.999999"
+		if of.TimeZone != "" {
+			layout += "Z"
+		}
+		value = c.Value(row).ToTime(of.Unit).Format(layout)
+	}
+	if encoded, err := json.Marshal(value); err == nil {
+		return append(text, encoded...)
+	}
+	return append(text, "null"...)
+}
+
+// arrowType returns the type of a checkpoint's column.
+func arrowType(t reflect.Type) arrow.DataType {
+	switch t.Kind() {
+	case reflect.Pointer:
+		return arrowType(t.Elem())
+	case reflect.Bool:
+		return arrow.FixedWidthTypes.Boolean
+	case reflect.Int32:
+		return arrow.PrimitiveTypes.Int32
+	case reflect.Int64:
+		return arrow.PrimitiveTypes.Int64
+	case reflect.String:
+		return arrow.BinaryTypes.String
+	case reflect.Slice:
+		return arrow.ListOf(arrowType(t.Elem()))
+	case reflect.Map:
+		return arrow.MapOf(arrowType(t.Key()), arrowType(t.Elem()))
+	}
+	var fields []arrow.Field
+	for _, f := range fieldsOf(t) {
+		if !slices.Contains(unwritten, f.name) {
+			fields = append(fields, arrow.Field{Name: f.name, Type: arrowType(t.Field(f.index).Type), Nullable: true})
+		}
+	}
+	return arrow.StructOf(fields...)
+}
+
+// encode appends a value to a column of its arrowType.
+func encode(column array.Builder, v reflect.Value) {
+	if v = reflect.Indirect(v); !v.IsValid() {
+		column.AppendNull()
+		return
+	}
+	switch b := column.(type) {
+	case *array.BooleanBuilder:
+		b.Append(v.Bool())
+	case *array.Int32Builder:
+		b.Append(int32(v.Int()))
+	case *array.Int64Builder:
+		b.Append(v.Int())
+	case *array.StringBuilder:
+		b.Append(v.String())
+	case *array.ListBuilder:
+		b.Append(true)
+		for i := range v.Len() {
+			encode(b.ValueBuilder(), v.Index(i))
+		}
+	case *array.MapBuilder:
+		b.Append(true)
+		for key, value := range v.Seq2() {
+			encode(b.KeyBuilder(), key)
+			encode(b.ItemBuilder(), value)
+		}
+	case *array.StructBuilder:
+		b.Append(true)
+		i := 0
+		for _, f := range fieldsOf(v.Type()) {
+			if slices.Contains(unwritten, f.name) {
+				continue
+			} else if f.isOptional && v.Field(f.index).IsZero() {
+				b.FieldBuilder(i).AppendNull()
+			} else {
+				encode(b.FieldBuilder(i), v.Field(f.index))
+			}
+			i++
+		}
+	}
+}

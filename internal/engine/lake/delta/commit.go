@@ -1,0 +1,331 @@
+package delta
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/google/uuid"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// maxStalls limits the attempts at a version that is taken, but can't be read. A bucket says that a name is
+// taken while another writer's request for it is under way.
+const maxStalls = 10
+
+// Committed implements lake.Committer.
+func (t *Table) Committed(ctx context.Context, writer string) (int64, error) {
+	s, err := t.currentOrEmpty(ctx)
+	if err != nil {
+		return -1, err
+	}
+	return s.epochOf(writer), nil
+}
+
+func (s *state) epochOf(writer string) int64 {
+	if last := s.txns[writer]; last != nil {
+		return last.Epoch
+	}
+	return -1
+}
+
+// NewFolder implements lake.Committer.
+func (t *Table) NewFolder(context.Context) (string, error) { return t.folder, nil }
+
+func (t *Table) currentOrEmpty(ctx context.Context) (*state, error) {
+	s, err := t.current(ctx)
+	if errors.Is(err, fs.ErrNotExist) {
+		return emptyState(), nil
+	}
+	return s, err
+}
+
+// Commit implements lake.Committer. It creates the file of the next version. If another writer is faster, it
+// checks that writer's commit, and tries the version after it.
+func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
+	var d *draft
+	for stalls := 0; ; {
+		s, err := t.currentOrEmpty(ctx)
+		if err != nil {
+			return err
+		}
+		if c.IsSettled(s.epochOf(c.Writer)) {
+			return nil
+		}
+		if d == nil {
+			if d, err = t.draft(ctx, c); err != nil {
+				return err
+			}
+		} else if s.version != d.checked {
+			stalls = 0
+		} else if stalls++; stalls > maxStalls {
+			return fmt.Errorf("%s is taken, but can't be read", t.inLog(commitName(s.version+1)))
+		}
+		if err := t.rebase(ctx, d, s); err != nil {
+			return err
+		}
+		content := d.encode(s, time.Now())
+		if err := t.storage.Create(ctx, t.inLog(commitName(s.version+1)), content); err == nil {
+			return t.committed(ctx, s, content)
+		} else if !errors.Is(err, fs.ErrExist) {
+			return err
+		}
+	}
+}
+
+// committed remembers the commit that follows a state.
+func (t *Table) committed(ctx context.Context, s *state, content []byte) error {
+	c, err := t.parseCommit(s.version+1, content)
+	if err != nil {
+		return err
+	}
+	if s, err = t.advance(s, c); err != nil {
+		return err
+	}
+	t.lock.Lock()
+	t.latest = s
+	t.lock.Unlock()
+	t.checkpointIfDue(ctx, s)
+	return nil
+}
+
+// draft is a change as the log's actions.
+type draft struct {
+	*lake.Change
+	// protocol and metadata describe the table to create. They are nil if the change has a base.
+	protocol *protocol
+	metadata *metadata
+	schema   *schema
+	adds     []*add
+	removes  []*add
+
+	partitions map[string]bool // that the change claims, by partitionKey
+	files      map[string]bool // of the base in those partitions, by their paths
+	checked    int64           // the last version that is known not to conflict
+}
+
+func (t *Table) draft(ctx context.Context, c *lake.Change) (_ *draft, err error) {
+	d := &draft{Change: c, partitions: map[string]bool{}, files: map[string]bool{}, checked: -1}
+	base := emptyState()
+	if c.Base == nil {
+		if d.protocol, d.metadata, err = describe(c.Columns, c.PartitionBy); err != nil {
+			return nil, err
+		}
+		if d.schema, err = parseSchema(d.protocol, d.metadata); err != nil {
+			return nil, processor.Fatal("the Delta table %s can't be created: it %v", t.folder, err)
+		}
+	} else {
+		if base, err = t.baseOf(ctx, c); err != nil {
+			return nil, err
+		}
+		d.schema, d.checked = base.schema, base.version
+	}
+	for _, file := range c.Add {
+		a, err := t.newAdd(d.schema, file)
+		if err != nil {
+			return nil, err
+		}
+		d.adds = append(d.adds, a)
+		if c.Replaces == lake.ReplacesPartitions {
+			d.partitions[d.partitionKey(a)] = true
+		}
+	}
+	if !d.isAppend() {
+		err = t.claim(ctx, d, base)
+	}
+	return d, err
+}
+
+// baseOf returns the state that a change was made for. An append needs only its columns, so the latest state
+// serves for a stream, whose base may be long gone.
+func (t *Table) baseOf(ctx context.Context, c *lake.Change) (*state, error) {
+	if len(c.Remove) > 0 || c.Replaces != lake.ReplacesNothing {
+		return t.stateOf(ctx, c.Base)
+	}
+	t.lock.Lock()
+	defer t.lock.Unlock()
+	if t.latest == nil {
+		return nil, t.refuse("is gone")
+	}
+	return t.latest, t.checkBase(t.latest, c.Base)
+}
+
+func (d *draft) isAppend() bool { return len(d.Remove) == 0 && d.Replaces == lake.ReplacesNothing }
+
+// newAdd returns the action that adds a file.
+func (t *Table) newAdd(s *schema, file *lake.File) (*add, error) {
+	path, err := lake.Within(t.folder, file.Path)
+	if err != nil {
+		return nil, processor.Fatal("%v", err)
+	}
+	relative, _ := location.Inside(lake.Canonical(t.folder), path)
+	a := &add{Path: escape(relative), Size: file.Size, DataChange: new(true), Stats: s.formatStats(file), PartitionValues: map[string]*string{}}
+	for _, c := range s.partitions {
+		value, ok := lookUp(file.Values, c.name)
+		if !ok {
+			return nil, t.refuse("is partitioned by %s, and the file %s has no value for it", c.name, file.Path)
+		}
+		if value != nil {
+			text, ok := c.canonical(*value)
+			if *value == "" {
+				return nil, t.refuse("can't have the empty text in its partition column %s, because Delta reads that as NULL: select nullif(%[1]s, '')", c.name)
+			} else if !ok || c.kind == "binary" || !utf8.ValidString(text) {
+				return nil, t.refuse("can't have the %s %.200q in its partition column %s", c.duckType(), *value, c.name)
+			}
+			value = &text
+		}
+		a.PartitionValues[c.stored] = value
+	}
+	return a, nil
+}
+
+// escape returns a relative path as a URI. A colon would make its start look like a scheme.
+func escape(path string) string {
+	return strings.ReplaceAll((&url.URL{Path: path}).EscapedPath(), ":", "%3A")
+}
+
+// partitionKey identifies a file's partition, however its writer spells the values.
+func (d *draft) partitionKey(a *add) string {
+	values, _ := d.schema.values(a.PartitionValues) // a file with invalid values is in no partition that can be claimed
+	key, _ := json.Marshal(values)                  // it has only strings
+	return string(key)
+}
+
+func (d *draft) claims(a *add) bool {
+	return d.Replaces == lake.ReplacesAll || d.partitions[d.partitionKey(a)]
+}
+
+// claim finds the files of the base that a change removes, and the others in their partitions.
+func (t *Table) claim(ctx context.Context, d *draft, base *state) error {
+	live, _, err := t.replay(ctx, base, "add")
+	if err != nil {
+		return err
+	}
+	wanted := map[string]bool{}
+	for _, file := range d.Remove {
+		wanted[lake.Canonical(file.Path)] = true
+	}
+	for _, a := range live {
+		if _, err := d.schema.values(a.PartitionValues); err != nil {
+			return t.damaged("the file %.200q %v", a.Path, err)
+		}
+		if path := identify(t.folder, a.Path); wanted[path] || d.claims(a) {
+			d.removes = append(d.removes, a)
+			delete(wanted, path)
+		}
+	}
+	for path := range wanted {
+		return t.refuse("no longer has the file %s, which the job must replace: another writer has compacted, updated or deleted its rows", path)
+	}
+	for _, a := range d.removes {
+		d.partitions[d.partitionKey(a)] = true
+	}
+	for _, a := range live {
+		if d.claims(a) {
+			d.files[identify(t.folder, a.Path)] = true
+		}
+	}
+	return nil
+}
+
+// rebase checks that a draft may follow a state.
+func (t *Table) rebase(ctx context.Context, d *draft, s *state) error {
+	base := d.Base
+	if base == nil && s.version < 0 {
+		return nil
+	} else if s.version < max(d.checked, 0) {
+		return t.refuse("is gone, or has lost versions")
+	} else if base == nil { // another writer has created the table
+		base = &lake.Snapshot{ID: s.metadata.ID, Columns: d.schema.fields, PartitionBy: d.schema.partitionBy}
+	}
+	if err := t.checkBase(s, base); err != nil {
+		return err
+	}
+	if len(d.removes) > 0 && s.metadata.isOn("delta.appendOnly") {
+		return t.refuse("is append-only (delta.appendOnly), so its rows can't be replaced")
+	}
+	if !d.isAppend() {
+		commits, err := t.commitsAfter(ctx, d.checked, s)
+		if err != nil {
+			return err
+		}
+		for _, c := range commits {
+			if slices.ContainsFunc(c.actions, func(a action) bool { return d.conflicts(t.folder, a) }) {
+				return t.refuse("was changed by another writer in version %d%s, where this job replaces rows. Nothing was committed: run the job again",
+					c.version, c.operation())
+			}
+		}
+	}
+	d.checked = s.version
+	return nil
+}
+
+// checkBase checks that files which were written for a snapshot may be added to a state.
+func (t *Table) checkBase(s *state, base *lake.Snapshot) error {
+	if s.metadata.ID != base.ID {
+		return t.replaced()
+	}
+	if !sameFields(s.schema.fields, base.Columns) || !slices.Equal(s.schema.partitionBy, base.PartitionBy) {
+		return t.refuse("has got other columns or partitions while the job ran. Nothing was committed: run the job again")
+	}
+	return t.checkWritable(s)
+}
+
+func sameFields(a, b []lake.Field) bool {
+	return slices.EqualFunc(a, b, func(a, b lake.Field) bool {
+		isSame := a.Name == b.Name && a.Type == b.Type && a.Required == b.Required
+		return isSame && sameFields(a.Children, b.Children)
+	})
+}
+
+// conflicts reports whether another writer's action changes a claimed partition.
+func (d *draft) conflicts(folder string, a action) bool {
+	if a.Remove != nil {
+		return d.files[identify(folder, a.Remove.Path)]
+	}
+	return a.Add != nil && d.claims(a.Add)
+}
+
+// encode returns the commit that follows a state.
+func (d *draft) encode(s *state, now time.Time) []byte {
+	millis, mode := now.UnixMilli(), "Overwrite"
+	if d.isAppend() {
+		mode = "Append"
+	}
+	// Spark lets its own updates pass a blind append, which has read nothing of the table.
+	info := &commitInfo{Timestamp: millis, Operation: "WRITE", Parameters: object{"mode": mode}, IsBlindAppend: d.isAppend(), Engine: "Millrace"}
+	if s.recordsTimes() {
+		info.InCommitTimestamp = max(millis, s.time.UnixMilli()+1)
+	}
+	actions := []action{{Info: info}}
+	if s.version < 0 {
+		d.metadata.ID, d.metadata.Created = uuid.NewString(), &millis
+		actions = append(actions, action{Protocol: d.protocol}, action{Metadata: d.metadata})
+	}
+	actions = append(actions, action{Txn: &txn{d.Writer, d.Epoch, &millis}})
+	for _, a := range d.removes {
+		actions = append(actions, action{Remove: &remove{
+			Path: a.Path, Deleted: &millis, DataChange: new(true), Extended: true, PartitionValues: a.PartitionValues, Size: &a.Size, Vector: a.Vector,
+		}})
+	}
+	for _, a := range d.adds {
+		a.Modified = millis
+		actions = append(actions, action{Add: a})
+	}
+	var content bytes.Buffer
+	for _, a := range actions {
+		_ = json.NewEncoder(&content).Encode(a) // all values are valid
+	}
+	return content.Bytes()
+}

@@ -1,0 +1,300 @@
+package delta
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+const (
+	maxSchemaBytes = 16 << 20
+	maxNesting     = 64
+)
+
+// primitives has the DuckDB type of each of Delta's plain types, except decimals.
+var primitives = map[string]string{
+	"boolean": "BOOLEAN", "byte": "TINYINT", "short": "SMALLINT", "integer": "INTEGER", "long": "BIGINT", "float": "FLOAT", "double": "DOUBLE",
+	"string": "VARCHAR", "binary": "BLOB", "date": "DATE", "timestamp": "TIMESTAMP WITH TIME ZONE", "timestamp_ntz": "TIMESTAMP",
+}
+
+var decimalType = regexp.MustCompile(`^decimal\(\s*(\d\d?)\s*,\s*(\d\d?)\s*\)$`)
+
+// schema is a table's columns.
+type schema struct {
+	fields      []lake.Field
+	partitionBy []string
+	partitions  []*column          // in the order of partitionBy
+	columns     map[string]*column // the other top-level columns of plain types, by their stored names
+	prefixBytes int                // strings of this length may be cut off in statistics
+	mapping     string             // see metadata.mapping
+	obstacle    string             // names a rule that keeps Millrace from writing
+}
+
+// column is a field of a plain type, as partition values and statistics see it.
+type column struct {
+	name, stored     string
+	kind             string // Delta's type, or "decimal"
+	precision, scale int
+	wasFloat         bool // the type was widened from float, whose text means another double
+}
+
+// object is a JSON object of a schema. Its members have no fixed types.
+type object = map[string]any
+
+// member returns a member of an object, or the zero value if it is missing or has another type.
+func member[T any](o any, name string) T {
+	members, _ := o.(object)
+	value, _ := members[name].(T)
+	return value
+}
+
+// parseSchema reads the columns. Its errors continue "the Delta table X".
+func parseSchema(p *protocol, m *metadata) (_ *schema, err error) {
+	s := &schema{columns: map[string]*column{}, mapping: m.mapping(), prefixBytes: prefixLength}
+	if n, err := strconv.Atoi(m.Configuration["delta.dataSkippingStringPrefixLength"]); err == nil {
+		s.prefixBytes = min(n, prefixLength)
+	}
+	var root object
+	switch allowsMapping := p.ReaderVersion == 2 || slices.Contains(p.ReaderFeatures, "columnMapping"); {
+	case !sqlname.Equal(m.Format.Provider, "parquet"):
+		return nil, fmt.Errorf("has files of the format %.40q, and Millrace reads only parquet", m.Format.Provider)
+	case !slices.Contains([]string{"none", "name", "id"}, s.mapping):
+		return nil, fmt.Errorf("has the unknown column mapping %.40q", s.mapping)
+	case s.mapping != "none" && !allowsMapping:
+		return nil, errors.New("has a column mapping that its protocol doesn't allow")
+	case len(m.Schema) > maxSchemaBytes || json.Unmarshal([]byte(m.Schema), &root) != nil:
+		return nil, errors.New("has a damaged log: its schema is not valid")
+	}
+	if s.fields, err = s.parseMembers(root, "", 0); err != nil {
+		return nil, err
+	}
+	byName := map[string]*column{}
+	for i, f := range member[[]any](root, "fields") {
+		if c := plain(member[string](f, "type")); c != nil {
+			c.name = s.fields[i].Name
+			c.stored = cmp.Or(append(s.fields[i].Stored, c.name)...)
+			c.wasFloat = slices.ContainsFunc(typeChanges(f), func(change any) bool { return member[string](change, "fromType") == "float" })
+			s.columns[c.stored], byName[sqlname.Fold(c.name)] = c, c
+		}
+	}
+	for _, name := range m.PartitionColumns {
+		c := byName[sqlname.Fold(name)]
+		if c == nil || s.columns[c.stored] == nil {
+			return nil, fmt.Errorf("has a damaged log: it can't be partitioned by %.200q", name)
+		}
+		s.partitions, s.partitionBy = append(s.partitions, c), append(s.partitionBy, c.name)
+		delete(s.columns, c.stored)
+	}
+	return s, nil
+}
+
+// plain returns a column of a plain type, or nil if Delta has no such type.
+func plain(name string) *column {
+	if primitives[name] != "" {
+		return &column{kind: name}
+	}
+	if match := decimalType.FindStringSubmatch(name); match != nil {
+		precision, _ := strconv.Atoi(match[1])
+		scale, _ := strconv.Atoi(match[2])
+		if max(scale, 1) <= precision && precision <= 38 {
+			return &column{kind: "decimal", precision: precision, scale: scale}
+		}
+	}
+	return nil
+}
+
+func (c *column) duckType() string {
+	return cmp.Or(primitives[c.kind], fmt.Sprintf("DECIMAL(%d,%d)", c.precision, c.scale))
+}
+
+// parseMembers reads the fields of a struct. The prefix is the struct's path, for messages.
+func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.Field, _ error) {
+	taken := map[any]bool{} // names, stored names and IDs
+	type storedName string
+	for _, f := range member[[]any](of, "fields") {
+		name, notes := member[string](f, "name"), member[object](f, "metadata")
+		field, err := s.parseType(name, member[any](f, "type"), member[any](f, "nullable"), prefix+name, depth)
+		if err != nil {
+			return nil, err
+		}
+		keys := []any{sqlname.Fold(name)}
+		isValid := name != ""
+		if stored := member[string](notes, "delta.columnMapping.physicalName"); s.mapping != "none" {
+			field.Stored, keys, isValid = []string{stored}, append(keys, storedName(stored)), isValid && stored != ""
+		}
+		if id, ok := notes["delta.columnMapping.id"].(float64); s.mapping == "id" {
+			field.ID, keys, isValid = int32(id), append(keys, int32(id)), isValid && ok && math.Abs(id) <= math.MaxInt32
+		}
+		for _, key := range keys {
+			isValid, taken[key] = isValid && !taken[key], true
+		}
+		if !isValid {
+			return nil, fmt.Errorf("has a damaged log: the column %.200q lacks a name or an ID of its own", prefix+name)
+		}
+		if err := s.noteRules(f, prefix+name); err != nil {
+			return nil, err
+		}
+		fields = append(fields, field)
+	}
+	if len(fields) == 0 {
+		return nil, fmt.Errorf("has no columns in %.200s", cmp.Or(strings.TrimSuffix(prefix, "."), "its schema"))
+	}
+	return fields, nil
+}
+
+// noteRules notes what a field's metadata demands of writers, and refuses a type change that is no widening.
+func (s *schema) noteRules(field any, path string) error {
+	for _, key := range slices.Sorted(maps.Keys(member[object](field, "metadata"))) {
+		if rule := columnRules[key]; rule != "" {
+			s.obstacle = fmt.Sprintf("%s in the column %s", rule, path)
+		}
+	}
+	for _, change := range typeChanges(field) {
+		if from, to := member[string](change, "fromType"), member[string](change, "toType"); !widens(plain(from), plain(to)) {
+			return fmt.Errorf("has the column %.200q, whose type was changed from %.40q to %.40q, which Millrace can't read", path, from, to)
+		}
+	}
+	return nil
+}
+
+func typeChanges(field any) []any {
+	return member[[]any](member[object](field, "metadata"), "delta.typeChanges")
+}
+
+// integerDigits has the decimal digits that the protocol reserves for each type of integer.
+var integerDigits = map[string]int{"byte": 10, "short": 10, "integer": 10, "long": 20}
+
+// wider lists the types that a type may become, except decimals.
+var wider = map[string][]string{
+	"byte": {"short", "integer", "long", "double"}, "short": {"integer", "long", "double"}, "integer": {"long", "double"},
+	"float": {"double"}, "date": {"timestamp_ntz"},
+}
+
+func widens(from, to *column) bool {
+	switch {
+	case from == nil || to == nil:
+		return false
+	case to.kind != "decimal":
+		return slices.Contains(wider[from.kind], to.kind)
+	case from.kind == "decimal":
+		return to.scale >= from.scale && to.precision-to.scale >= from.precision-from.scale
+	}
+	return integerDigits[from.kind] > 0 && to.precision-to.scale >= integerDigits[from.kind]
+}
+
+func (s *schema) parseType(name string, of, nullable any, path string, depth int) (f lake.Field, err error) {
+	f = lake.Field{Name: name, Required: nullable == false}
+	if depth > maxNesting {
+		return f, fmt.Errorf("has the column %.200q, which is nested more than %d deep", path, maxNesting)
+	}
+	child := func(name, typeKey string, nullable any) lake.Field {
+		field, failed := s.parseType(name, member[any](of, typeKey), nullable, path, depth+1)
+		err = cmp.Or(err, failed)
+		return field
+	}
+	named, _ := of.(string)
+	switch c, nested := plain(named), member[string](of, "type"); {
+	case c != nil:
+		f.Type = c.duckType()
+	case named == "void": // files don't have the column, so it is NULL
+		f.Type, s.obstacle = "INTEGER", "the type void in the column "+path
+	case nested == "struct":
+		f.Type = "STRUCT"
+		f.Children, err = s.parseMembers(of, path+".", depth+1)
+	case nested == "array":
+		f.Type, f.Children = "LIST", []lake.Field{child("element", "elementType", member[any](of, "containsNull"))}
+	case nested == "map":
+		f.Type, f.Children = "MAP", []lake.Field{child("key", "keyType", false), child("value", "valueType", member[any](of, "valueContainsNull"))}
+	default:
+		err = fmt.Errorf("has the column %.200q of the type %.40q, which Millrace can't read", path, cmp.Or(named, nested))
+	}
+	return f, err
+}
+
+// CheckColumns refuses columns with which no table can be created.
+func CheckColumns(columns []lake.Field, partitionBy []string) error {
+	_, _, err := describe(columns, partitionBy)
+	return err
+}
+
+// describe returns the protocol and the metadata of a new table, without its ID.
+func describe(columns []lake.Field, partitionBy []string) (*protocol, *metadata, error) {
+	p := &protocol{ReaderVersion: 1, WriterVersion: 2}
+	root, err := formatType(lake.Field{Type: "STRUCT", Children: columns}, "", p)
+	if err != nil {
+		return nil, nil, err
+	}
+	text, _ := json.Marshal(root) // it has only strings and booleans
+	m := &metadata{Schema: string(text), PartitionColumns: []string{}, Configuration: map[string]string{}}
+	m.Format.Provider, m.Format.Options = "parquet", map[string]string{}
+	for _, name := range partitionBy {
+		i := slices.IndexFunc(columns, func(f lake.Field) bool { return sqlname.Equal(f.Name, name) })
+		if i < 0 || len(columns[i].Children) > 0 || columns[i].Type == "BLOB" {
+			return nil, nil, processor.Fatal("a Delta table can't be partitioned by %s: choose a column of numbers, text, dates or times", name)
+		}
+		m.PartitionColumns = append(m.PartitionColumns, columns[i].Name)
+	}
+	if len(partitionBy) >= len(columns) {
+		return nil, nil, processor.Fatal("a Delta table needs a column that it is not partitioned by")
+	}
+	return p, m, nil
+}
+
+// formatType returns a field's type as a schema has it, and adds the features that it needs to the protocol.
+func formatType(f lake.Field, path string, p *protocol) (_ any, err error) {
+	children, taken := make([]any, len(f.Children)), map[string]bool{}
+	for i, child := range f.Children {
+		inner := path
+		if f.Type == "STRUCT" {
+			inner = strings.TrimPrefix(path+"."+child.Name, ".")
+			if child.Name == "" || taken[sqlname.Fold(child.Name)] {
+				return nil, processor.Fatal("each column of a Delta table needs a name of its own: rename %q", inner)
+			}
+			taken[sqlname.Fold(child.Name)] = true
+		}
+		if children[i], err = formatType(child, inner, p); err != nil {
+			return nil, err
+		}
+	}
+	switch f.Type {
+	case "STRUCT":
+		for i, child := range f.Children {
+			children[i] = object{"name": child.Name, "type": children[i], "nullable": !child.Required, "metadata": object{}}
+		}
+		return object{"type": "struct", "fields": children}, nil
+	case "LIST":
+		return object{"type": "array", "elementType": children[0], "containsNull": !f.Children[0].Required}, nil
+	case "MAP":
+		return object{"type": "map", "keyType": children[0], "valueType": children[1], "valueContainsNull": !f.Children[1].Required}, nil
+	case "TIMESTAMP":
+		*p = protocol{readerWithFeatures, writerWithFeatures, []string{"timestampNtz"}, []string{"appendOnly", "invariants", "timestampNtz"}}
+	case "TIMESTAMPTZ":
+		return "timestamp", nil
+	}
+	for name, duckType := range primitives {
+		if duckType == f.Type {
+			return name, nil
+		}
+	}
+	if c := plain(sqlname.Fold(f.Type)); c != nil && c.kind == "decimal" {
+		return sqlname.Fold(c.duckType()), nil
+	}
+	return nil, processor.Fatal("Delta has no type for the column %s, which is %s: cast it to %s", path, f.Type, cmp.Or(casts[f.Type], "VARCHAR"))
+}
+
+// casts has the nearest type that Delta has, where that is not VARCHAR.
+var casts = map[string]string{
+	"UTINYINT": "SMALLINT", "USMALLINT": "INTEGER", "UINTEGER": "BIGINT", "UBIGINT": "DECIMAL(20,0)", "HUGEINT": "DECIMAL(38,0)", "UHUGEINT": "DECIMAL(38,0)",
+	"TIMESTAMP_S": "TIMESTAMP", "TIMESTAMP_MS": "TIMESTAMP", "TIMESTAMP_NS": "TIMESTAMP",
+}

@@ -1,0 +1,281 @@
+package delta
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"math"
+	"slices"
+	"sort"
+	"strconv"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+)
+
+const (
+	latestVersion = math.MaxInt64
+	// maxCatchUp is the number of new commits that are read one by one. Beyond it, a listing is faster.
+	maxCatchUp = 20
+)
+
+// state is a version of a table, without the files of its checkpoint. It doesn't change once it is complete.
+type state struct {
+	version    int64
+	time       time.Time
+	checksum   uint64 // of the version's commit; 0 if that is gone
+	checkpoint checkpoint
+	commits    []*commit // all that follow the checkpoint
+
+	protocol *protocol
+	metadata *metadata
+	schema   *schema
+	txns     map[string]*txn
+	domains  map[string]*domain
+}
+
+func emptyState() *state {
+	return &state{version: -1, checkpoint: checkpoint{version: -1}, txns: map[string]*txn{}, domains: map[string]*domain{}}
+}
+
+// apply applies an action, unless it is about files.
+func (s *state) apply(a action) {
+	switch {
+	case a.Protocol != nil:
+		s.protocol, s.schema = a.Protocol, nil
+	case a.Metadata != nil:
+		s.metadata, s.schema = a.Metadata, nil
+	case a.Txn != nil:
+		s.txns[a.Txn.Writer] = a.Txn
+	case a.Domain != nil && a.Domain.Removed:
+		delete(s.domains, a.Domain.Name)
+	case a.Domain != nil:
+		s.domains[a.Domain.Name] = a.Domain
+	}
+}
+
+// advance returns the state after further commits. It refuses a state that can't be read.
+func (t *Table) advance(from *state, commits ...*commit) (_ *state, err error) {
+	s := new(*from)
+	s.commits, s.txns, s.domains = slices.Concat(s.commits, commits), maps.Clone(s.txns), maps.Clone(s.domains)
+	for _, c := range commits {
+		for _, a := range c.actions {
+			s.apply(a)
+		}
+		s.reach(c)
+	}
+	if s.protocol == nil || s.metadata == nil {
+		return nil, t.damaged("version %d has no protocol or no metadata", s.version)
+	}
+	if s.schema == nil {
+		if err = s.protocol.checkReadable(); err == nil {
+			s.schema, err = parseSchema(s.protocol, s.metadata)
+		}
+		if err != nil {
+			return nil, t.refuse("%v", err)
+		}
+	}
+	return s, nil
+}
+
+// reach notes the commit of the state's version.
+func (s *state) reach(c *commit) {
+	s.version, s.checksum, s.time = c.version, c.checksum, timeIn(c.info.Timestamp)
+	if s.recordsTimes() {
+		s.time = timeIn(c.info.InCommitTimestamp)
+	}
+}
+
+// recordsTimes reports whether a commit's time is in the commit. Otherwise it is the time of the commit's file.
+func (s *state) recordsTimes() bool {
+	hasFeature := s.protocol != nil && slices.Contains(s.protocol.WriterFeatures, "inCommitTimestamp")
+	return hasFeature && s.metadata != nil && s.metadata.isOn("delta.enableInCommitTimestamps")
+}
+
+// load reads a version from its nearest checkpoint.
+func (t *Table) load(ctx context.Context, version int64) (*state, error) {
+	l, err := t.listFor(ctx, version)
+	switch {
+	case err != nil:
+		return nil, err
+	case l.last < 0:
+		return nil, fmt.Errorf("there is no Delta table in %s: %w", t.folder, fs.ErrNotExist)
+	case version == latestVersion:
+		version = l.last
+	case version > l.last:
+		return nil, t.refuse("has no version %d: its latest is %d", version, l.last)
+	}
+	s := emptyState()
+	s.checkpoint = l.checkpointFor(version)
+	if _, hasFirst := l.modified[0]; !hasFirst && s.checkpoint.version < 0 && len(l.checkpoints) > 0 {
+		return nil, t.refuse("no longer has version %d: its oldest is %d", version, l.checkpoints[0].version)
+	}
+	s.version = s.checkpoint.version
+	if err := t.readCheckpoint(ctx, s.checkpoint, []string{"protocol", "metaData", "txn", "domainMetadata"}, s.apply); err != nil {
+		return nil, err
+	}
+	if _, hasCommit := l.modified[version]; hasCommit && s.version == version {
+		c, err := t.readCommit(ctx, version)
+		if err != nil {
+			return nil, t.missing(err, "no longer has version %d", version)
+		}
+		s.reach(c)
+	}
+	commits, err := t.readCommits(ctx, s.version, version)
+	if err != nil {
+		return nil, err
+	}
+	if s, err = t.advance(s, commits...); err == nil && !s.recordsTimes() {
+		s.time = l.modified[version]
+	}
+	return s, err
+}
+
+// current returns the latest version.
+func (t *Table) current(ctx context.Context) (s *state, err error) {
+	t.lock.Lock()
+	defer t.lock.Unlock()
+	if t.latest != nil {
+		s, err = t.catchUp(ctx, t.latest)
+	}
+	if s == nil && err == nil {
+		s, err = t.load(ctx, latestVersion)
+	}
+	t.latest = s
+	return s, err
+}
+
+// catchUp reads the commits after a state without a listing. It returns nil if the log must be listed.
+//
+// The log is cleaned from its start. So while the state's own commit is there, a missing successor has never
+// existed. If that commit is gone or different, the log was cleaned, or the table was created again.
+func (t *Table) catchUp(ctx context.Context, s *state) (*state, error) {
+	var commits []*commit
+	for len(commits) <= maxCatchUp {
+		c, err := t.readCommit(ctx, s.version+1+int64(len(commits)))
+		if errors.Is(err, fs.ErrNotExist) {
+			break
+		} else if err != nil {
+			return nil, err
+		}
+		commits = append(commits, c)
+	}
+	switch own, err := t.read(ctx, commitName(s.version)); {
+	case err != nil && !errors.Is(err, fs.ErrNotExist):
+		return nil, err
+	case err != nil || xxhash.Sum64(own) != s.checksum || len(commits) > maxCatchUp:
+		return nil, nil
+	case len(commits) == 0:
+		return s, nil
+	}
+	return t.advance(s, commits...)
+}
+
+// atVersion reads a version by its number.
+func (t *Table) atVersion(ctx context.Context, version int64) (*state, error) {
+	if version < 0 || version == latestVersion {
+		return nil, t.refuse("has no version %d", version)
+	}
+	s, err := t.load(ctx, version)
+	t.lock.Lock()
+	defer t.lock.Unlock()
+	t.older = s
+	return s, err
+}
+
+// stateOf returns the state of a snapshot, which another process may have taken.
+func (t *Table) stateOf(ctx context.Context, snapshot *lake.Snapshot) (*state, error) {
+	t.lock.Lock()
+	known := []*state{t.latest, t.older}
+	t.lock.Unlock()
+	for _, s := range known {
+		if s != nil && s.version == snapshot.Version && s.metadata.ID == snapshot.ID {
+			return s, nil
+		}
+	}
+	s, err := t.atVersion(ctx, snapshot.Version)
+	if err == nil && s.metadata.ID != snapshot.ID {
+		return nil, t.replaced()
+	}
+	return s, t.missing(err, "is gone")
+}
+
+func (t *Table) replaced() error {
+	return t.refuse("was replaced by another table while the job ran: run the job again")
+}
+
+// atTime reads the last version that was committed at or before a time.
+func (t *Table) atTime(ctx context.Context, at time.Time) (*state, error) {
+	s, err := t.current(ctx)
+	if err != nil {
+		return nil, err
+	}
+	l, err := t.list(ctx, 0)
+	if err != nil {
+		return nil, err
+	}
+	versions := slices.Sorted(maps.Keys(l.modified))
+	recorded := len(versions) // the index of the first commit that has its time in it
+	if s.recordsTimes() {
+		since, _ := strconv.ParseInt(s.metadata.Configuration["delta.inCommitTimestampEnablementVersion"], 10, 64)
+		recorded, _ = slices.BinarySearch(versions, since)
+	}
+	// Recorded times increase. Those of files need not, so the first later one ends the search.
+	count := recorded + sort.Search(len(versions)-recorded, func(i int) bool {
+		c, failed := t.readCommit(ctx, versions[recorded+i])
+		err = cmp.Or(err, failed)
+		return failed != nil || timeIn(c.info.InCommitTimestamp).After(at)
+	})
+	if err != nil {
+		return nil, t.missing(err, "lost versions while it was read: run the job again")
+	}
+	isLater := func(version int64) bool { return l.modified[version].Truncate(time.Millisecond).After(at) }
+	if i := slices.IndexFunc(versions[:recorded], isLater); count == recorded && i >= 0 {
+		count = i
+	}
+	if count == 0 {
+		return nil, t.refuse("has no version from %s or earlier", at.UTC().Format(time.RFC3339Nano))
+	}
+	return t.atVersion(ctx, versions[count-1])
+}
+
+// replay returns the files of a state, oldest first, and the removes that no add has undone. Of the
+// checkpoint, it reads the given columns.
+func (t *Table) replay(ctx context.Context, s *state, columns ...string) (live []*add, removed []*remove, _ error) {
+	// A file with another deletion vector is another logical file.
+	type logicalFile struct{ path, vector string }
+	adds, removes := map[logicalFile]*add{}, map[logicalFile]*remove{}
+	apply := func(a action) {
+		if a.Add != nil {
+			file := logicalFile{identify(t.folder, a.Add.Path), a.Add.Vector.id()}
+			adds[file] = a.Add
+			delete(removes, file)
+		} else if a.Remove != nil {
+			file := logicalFile{identify(t.folder, a.Remove.Path), a.Remove.Vector.id()}
+			removes[file] = a.Remove
+			delete(adds, file)
+		}
+	}
+	if err := t.readCheckpoint(ctx, s.checkpoint, append(columns, "sidecar"), apply); err != nil {
+		return nil, nil, err
+	}
+	for _, c := range s.commits {
+		for _, a := range c.actions {
+			apply(a)
+		}
+	}
+	paths := make(map[string]bool, len(adds))
+	for file, a := range adds {
+		if paths[file.path] {
+			return nil, nil, t.damaged("version %d has the file %.200q twice", s.version, a.Path)
+		}
+		live, paths[file.path] = append(live, a), true
+	}
+	slices.SortFunc(live, func(a, b *add) int { return cmp.Or(cmp.Compare(a.Modified, b.Modified), cmp.Compare(a.Path, b.Path)) })
+	return live, slices.Collect(maps.Values(removes)), nil
+}

@@ -1,0 +1,244 @@
+package delta
+
+import (
+	"cmp"
+	"encoding/json"
+	"iter"
+	"math"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+)
+
+const (
+	// prefixLength is the number of characters after which Spark cuts off a string in statistics.
+	prefixLength = 32
+	// exactDigits is the number of decimal digits that a double holds. Some writers pass decimals through one.
+	exactDigits = 15
+)
+
+// readStats returns a file's number of rows, or -1, and its bounds. Statistics are optional, so it ignores
+// those that it can't read.
+func (s *schema) readStats(a *add) (rows int64, bounds map[string]lake.Bounds) {
+	text := cmp.Or(a.Stats, string(a.ParsedStats))
+	if !json.Valid([]byte(text)) {
+		return -1, nil
+	}
+	rows, bounds = -1, make(map[string]lake.Bounds, min(len(s.columns), len(text)/32))
+	isTight := a.Vector == nil
+	for part, values := range members(text) {
+		switch part {
+		case "numRecords":
+			rows = count(values)
+		case "tightBounds":
+			isTight = isTight && values != "false"
+		case "minValues", "maxValues", "nullCount":
+			s.readBounds(part, values, bounds)
+		}
+	}
+	if !isTight { // the count may include deleted rows, or not
+		for name, b := range bounds {
+			if b.Nulls != 0 && b.Nulls != rows {
+				bounds[name] = lake.Bounds{Min: b.Min, Max: b.Max, Nulls: -1}
+			}
+		}
+	}
+	return rows, bounds
+}
+
+// readBounds adds one part of the statistics to the bounds.
+func (s *schema) readBounds(part, values string, bounds map[string]lake.Bounds) {
+	for name, value := range members(values) {
+		c := s.columns[name]
+		if c == nil || value == "null" {
+			continue
+		}
+		b, ok := bounds[c.name]
+		if !ok {
+			b.Nulls = -1
+		}
+		switch part {
+		case "minValues":
+			b.Min = s.bound(c, value, false)
+		case "maxValues":
+			b.Max = s.bound(c, value, true)
+		default:
+			b.Nulls = count(value)
+		}
+		bounds[c.name] = b
+	}
+}
+
+func count(text string) int64 {
+	if n, err := strconv.ParseInt(text, 10, 64); err == nil && n >= 0 {
+		return n
+	}
+	return -1
+}
+
+// bound turns a minimum or a maximum, in JSON, into a bound that holds for every writer. It returns nil if there
+// is none.
+func (s *schema) bound(c *column, value string, isUpper bool) *string {
+	text, ok := c.canonical(unquote(value))
+	if !ok {
+		return nil
+	}
+	switch c.kind {
+	case "binary":
+		ok = false
+	case "float", "double": // NaN is DuckDB's greatest number, and some writers leave it out of the maximum
+		ok = !isUpper && !c.wasFloat && text != "NaN"
+	case "decimal":
+		ok = len(strings.TrimLeft(strings.Replace(text, ".", "", 1), "-0")) <= exactDigits
+	case "string":
+		ok = value[0] == '"' && !strings.ContainsRune(text, 0)
+		whole := strings.TrimRight(text, "\uFFFD") // Spark's mark of a cut, or half of a character
+		if mayBeCut := len(text) >= s.prefixBytes || whole != text; ok && mayBeCut && isUpper {
+			text, ok = above(strings.TrimSuffix(whole, "\x7F")) // another mark of a cut
+		} else {
+			text = whole
+		}
+	case "timestamp", "timestamp_ntz": // writers cut off the microseconds, and the seconds of old time zones
+		at, _ := parseTime(text)
+		var margin time.Duration
+		if at.Year() < 1973 {
+			margin = time.Minute
+		}
+		if isUpper {
+			margin = -margin - 999*time.Microsecond
+		}
+		text, ok = c.formatTime(at.Add(-margin)), at.Year() > 1582 // Spark may have used the Julian calendar
+	}
+	if !ok {
+		return nil
+	}
+	return &text
+}
+
+// above returns a string that is greater than all strings with a prefix. It reports false if there is none.
+func above(prefix string) (string, bool) {
+	for prefix != "" {
+		last, size := utf8.DecodeLastRuneInString(prefix)
+		if prefix = prefix[:len(prefix)-size]; last != utf8.RuneError && utf8.ValidRune(last+1) {
+			return prefix + string(last+1), true
+		}
+	}
+	return "", false
+}
+
+// members yields the names and the JSON values of an object, which must be valid JSON. It is several times as fast
+// as decoding into maps, which would be most of the time that it takes to list a table.
+func members(object string) iter.Seq2[string, string] {
+	return func(yield func(name, value string) bool) {
+		depth, start, name := 0, 0, ""
+		for i := 0; i < len(object); i++ {
+			switch b := object[i]; {
+			case b == '"':
+				for i++; object[i] != '"'; i++ {
+					if object[i] == '\\' {
+						i++
+					}
+				}
+			case b == '[' && depth == 0:
+				return
+			case b == '{' && depth == 0:
+				depth, start = 1, i+1
+			case b == '{' || b == '[':
+				depth++
+			case depth > 1 && (b == '}' || b == ']'):
+				depth--
+			case depth == 1 && b == ':':
+				name, start = unquote(strings.TrimSpace(object[start:i])), i+1
+			case depth == 1 && (b == ',' || b == '}'):
+				if value := strings.TrimSpace(object[start:i]); value != "" && !yield(name, value) {
+					return
+				}
+				start = i + 1
+			}
+		}
+	}
+}
+
+// unquote returns the text of a JSON string. It returns other values unchanged.
+func unquote(value string) string {
+	if value[0] != '"' {
+		return value
+	} else if !strings.Contains(value, `\`) {
+		return value[1 : len(value)-1]
+	}
+	var text string
+	_ = json.Unmarshal([]byte(value), &text) // it is valid
+	return text
+}
+
+// formatStats returns the statistics of a new file. It leaves out bounds that other readers could misread.
+func (s *schema) formatStats(file *lake.File) string {
+	if file.Rows < 0 {
+		return ""
+	}
+	lows, highs, nulls := object{}, object{}, object{}
+	for name, c := range s.columns {
+		b, ok := file.Bounds[name]
+		if ok && b.Nulls >= 0 {
+			nulls[name] = b.Nulls
+		}
+		if low, high := c.statistic(b.Min, false), c.statistic(b.Max, true); low != nil && high != nil {
+			lows[name], highs[name] = low, high
+		}
+	}
+	text, _ := json.Marshal(object{"numRecords": file.Rows, "minValues": lows, "maxValues": highs, "nullCount": nulls}) // all values are valid
+	return string(text)
+}
+
+// statistic returns a bound as a JSON value, or nil.
+func (c *column) statistic(bound *string, isUpper bool) any {
+	if bound == nil {
+		return nil
+	}
+	text, ok := c.canonical(*bound)
+	if !ok || !utf8.ValidString(text) {
+		return nil
+	}
+	switch c.kind {
+	case "binary":
+		return nil
+	case "boolean":
+		return text == "true"
+	case "date":
+		return text
+	case "string":
+		if characters := []rune(text); len(characters) > prefixLength {
+			if text = string(characters[:prefixLength]); isUpper {
+				text, ok = above(text)
+			}
+		}
+		if !ok {
+			return nil
+		}
+		return text
+	case "timestamp", "timestamp_ntz": // in milliseconds, rounded outwards
+		at, _ := parseTime(text)
+		if isUpper {
+			at = at.Add(999 * time.Microsecond)
+		}
+		if at.Year() <= 1582 || at.Year() > 9999 {
+			return nil
+		} else if c.kind == "timestamp" {
+			return at.Format("2006-01-02T15:04:05.000Z")
+		}
+		return at.Format("2006-01-02T15:04:05.000")
+	case "float", "double": // a float is written as its double, which stays right if the type is widened
+		x, _ := strconv.ParseFloat(text, 64)
+		if c.kind == "float" {
+			x = float64(float32(x))
+		}
+		if math.IsNaN(x) || math.IsInf(x, 0) {
+			return nil
+		}
+		return x
+	}
+	return json.Number(text)
+}

@@ -1,0 +1,136 @@
+package delta
+
+import (
+	"fmt"
+	"math"
+	"math/big"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// The layouts of times that both Delta and DuckDB read.
+const (
+	localLayout = "2006-01-02 15:04:05.000000"
+	zonedLayout = "2006-01-02T15:04:05.000000Z"
+)
+
+var (
+	integerBits = map[string]int{"byte": 8, "short": 16, "integer": 32, "long": 64}
+	decimalText = regexp.MustCompile(`^[-+]?\d{1,80}(\.\d{0,80})?([eE][-+]?\d\d?)?$`)
+)
+
+// values returns a file's partition values as lake.File has them. Its errors continue "the file X".
+func (s *schema) values(stored map[string]*string) (map[string]*string, error) {
+	if len(s.partitions) == 0 {
+		return nil, nil
+	}
+	values, found := make(map[string]*string, len(s.partitions)), 0
+	for _, c := range s.partitions {
+		text, ok := lookUp(stored, c.stored)
+		if ok {
+			found++
+		}
+		if text == nil || *text == "" {
+			values[c.name] = nil
+		} else if value, ok := c.canonical(*text); ok {
+			values[c.name] = &value
+		} else {
+			return nil, fmt.Errorf("has the partition value %.200q for %.200q, which is no %s", *text, c.name, c.duckType())
+		}
+	}
+	// Some writers leave out a NULL. But a value under an unknown name may be the one that is missing.
+	if found < len(s.partitions) && found < len(stored) {
+		return nil, fmt.Errorf("has partition values for other columns than %.200q", s.partitionBy)
+	}
+	return values, nil
+}
+
+// lookUp finds a column's value. The exact name comes before names in another case.
+func lookUp(values map[string]*string, name string) (*string, bool) {
+	if value, ok := values[name]; ok {
+		return value, true
+	}
+	for key, value := range values {
+		if sqlname.Equal(key, name) {
+			return value, true
+		}
+	}
+	return nil, false
+}
+
+// canonical returns the one spelling of a value, which DuckDB casts exactly. Except for binary values, it is also
+// Delta's spelling of a partition value. It reports false if the text is no value of the column's type.
+func (c *column) canonical(text string) (string, bool) {
+	switch c.kind {
+	case "string":
+		return text, true
+	case "binary":
+		var escaped strings.Builder
+		for _, b := range []byte(text) {
+			fmt.Fprintf(&escaped, `\x%02X`, b)
+		}
+		return escaped.String(), true
+	case "boolean":
+		text = sqlname.Fold(text)
+		return text, text == "true" || text == "false"
+	case "float":
+		return canonicalFloat(text, 32)
+	case "double":
+		return canonicalFloat(text, 64)
+	case "decimal":
+		return c.canonicalDecimal(text)
+	case "date":
+		_, err := time.Parse(time.DateOnly, text)
+		return text, err == nil
+	case "timestamp", "timestamp_ntz":
+		at, ok := parseTime(text)
+		return c.formatTime(at), ok
+	}
+	n, err := strconv.ParseInt(text, 10, integerBits[c.kind])
+	return strconv.FormatInt(n, 10), err == nil
+}
+
+func canonicalFloat(text string, bits int) (string, bool) {
+	x, err := strconv.ParseFloat(text, bits)
+	if math.IsInf(x, 1) {
+		return "Infinity", err == nil
+	} else if math.IsInf(x, -1) {
+		return "-Infinity", err == nil
+	}
+	return strconv.FormatFloat(x, 'g', -1, bits), err == nil
+}
+
+func (c *column) canonicalDecimal(text string) (string, bool) {
+	if !decimalText.MatchString(text) {
+		return "", false
+	}
+	exact, ok := new(big.Rat).SetString(text)
+	if !ok {
+		return "", false
+	}
+	text = exact.FloatString(c.scale)
+	whole, _, _ := strings.Cut(strings.TrimLeft(text, "-0"), ".")
+	return text, len(whole) <= c.precision-c.scale
+}
+
+// parseTime reads a timestamp. One without a zone is in UTC, because the log doesn't have its writer's zone.
+func parseTime(text string) (time.Time, bool) {
+	text = strings.Replace(text, " ", "T", 1)
+	for _, layout := range []string{time.RFC3339, "2006-01-02T15:04:05", "2006-01-02T15:04:05Z07", "2006-01-02T15:04:05Z07:00:00", time.DateOnly} {
+		if at, err := time.Parse(layout, text); err == nil {
+			return at.UTC(), true
+		}
+	}
+	return time.Time{}, false
+}
+
+func (c *column) formatTime(at time.Time) string {
+	if c.kind == "timestamp" {
+		return at.Format(zonedLayout)
+	}
+	return at.Format(localLayout)
+}

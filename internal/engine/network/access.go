@@ -34,8 +34,14 @@ func (a Access) HasCertificates() bool { return a.cert != "" || a.ca != "" }
 // IsLocal reports whether connections to the address stay on this machine.
 func (a Access) IsLocal() bool {
 	host, _, _ := net.SplitHostPort(a.address)
-	return isSocket(a.address) || host == "localhost" || net.ParseIP(host).IsLoopback()
+	return isSocket(a.address) || IsLoopback(host)
 }
+
+// IsLoopback reports whether a host's name or IP address means this machine.
+func IsLoopback(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
+
+// HasPassword reports whether the address has a password.
+func (a Access) HasPassword() bool { return a.password != "" }
 
 // Password returns the address's password, for a connection with or without TLS.
 func (a Access) Password(withTLS bool) (string, error) {

@@ -31,6 +31,7 @@ type Service string
 
 // The services.
 const (
+	Iceberg  Service = "ICEBERG"
 	Kafka    Service = "KAFKA"
 	OAuth    Service = "OAUTH"
 	Postgres Service = "POSTGRES"
@@ -151,7 +152,7 @@ func ownAccess(service Service, address string) (Access, error) {
 
 // Variables returns the names of the services' environment variables, after MILLRACE_. PostgreSQL has its own.
 func Variables() (names []string) {
-	for _, service := range []Service{Kafka, OAuth, Registry, Webhook} {
+	for _, service := range []Service{Iceberg, Kafka, OAuth, Registry, Webhook} {
 		for _, part := range []string{"PASSWORD", "CERT", "KEY", "CA"} {
 			names = append(names, string(service)+"_"+part)
 		}

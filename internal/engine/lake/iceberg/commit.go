@@ -1,0 +1,242 @@
+package iceberg
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"net/http"
+	"slices"
+	"strconv"
+	"time"
+
+	ice "github.com/apache/iceberg-go"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+const (
+	// writtenFormat is the only version of the specification that commits follow.
+	writtenFormat = 2
+	// epochProperty and a writer's name make the table property that holds its last epoch. A snapshot's
+	// summary would not do, because snapshots expire.
+	epochProperty = "millrace.epoch."
+	// maxRaces limits how often one commit may lose against other writers.
+	maxRaces = 200
+	// maxFailures limits how often one commit is sent in vain to a table that nobody else changes.
+	maxFailures = 3
+	// longestPause limits the random pause between two attempts.
+	longestPause = time.Second
+)
+
+// object is a JSON object in a request.
+type object = map[string]any
+
+// CheckWritable implements lake.Committer. The snapshot is from this table's method Snapshot.
+func (c *inCatalog) CheckWritable(*lake.Snapshot) error {
+	if m := c.loaded.Load(); m != nil {
+		_, err := m.writable()
+		return err
+	}
+	return nil // Commit checks again
+}
+
+// writable returns the current schema, unless the table has a feature that an append would have to know.
+func (m *metadata) writable() (*ice.Schema, error) {
+	refuse := func(format string, args ...any) (*ice.Schema, error) {
+		return nil, processor.Fatal("can't append to the Iceberg table %s, because it has %s: write to a new table", m.name, fmt.Sprintf(format, args...))
+	}
+	if m.Format != writtenFormat {
+		return refuse("format version %d, and only version %d is written", m.Format, writtenFormat)
+	}
+	schema, err := m.schema(m.SchemaID)
+	if err != nil {
+		return nil, err
+	}
+	all, err := schema.FlatFields()
+	if err != nil {
+		return nil, damaged(m.path, err)
+	}
+	for f := range all {
+		if _, isFixed := f.Type.(ice.FixedType); isFixed {
+			return refuse("the type %s in the column %q", f.Type, f.Name)
+		}
+	}
+	fields, known := m.specs[m.SpecID]
+	if !known {
+		return nil, damaged(m.path, fmt.Errorf("it lacks its partition spec %d", m.SpecID))
+	}
+	for _, f := range fields {
+		isColumn := slices.ContainsFunc(schema.Fields(), func(c ice.NestedField) bool { return c.ID == f.SourceID() })
+		if _, isIdentity := f.Transform.(ice.IdentityTransform); !isIdentity {
+			return refuse("the partition transform %s, and only identity is written", f.Transform)
+		} else if !isColumn {
+			return refuse("partitions by the nested field %q", f.Name)
+		}
+	}
+	return schema, nil
+}
+
+// Committed implements lake.Committer.
+func (c *inCatalog) Committed(ctx context.Context, writer string) (int64, error) {
+	m, err := c.load(ctx)
+	if errors.Is(err, fs.ErrNotExist) {
+		return -1, nil
+	} else if err != nil {
+		return 0, err
+	}
+	return m.epochOf(writer)
+}
+
+func (m *metadata) epochOf(writer string) (int64, error) {
+	text, has := m.Properties[epochProperty+writer]
+	if !has {
+		return -1, nil
+	}
+	epoch, err := strconv.ParseInt(text, 10, 64)
+	if err != nil {
+		return 0, damaged(m.path, fmt.Errorf("its property %s is not a number", epochProperty+writer))
+	}
+	return epoch, nil
+}
+
+// NewFolder implements lake.Committer. The catalog chooses the folder, for a table that it only stages.
+func (c *inCatalog) NewFolder(ctx context.Context) (string, error) {
+	placeholder := ice.NewSchema(0, ice.NestedField{ID: 1, Name: "id", Type: ice.Int64Type{}})
+	m, err := c.create(ctx, object{"schema": placeholder, "stage-create": true})
+	if statusOf(err) == http.StatusConflict { // another job has just created the table
+		m, err = c.load(ctx)
+	}
+	if err != nil {
+		return "", err
+	}
+	return m.folder, nil
+}
+
+// create asks the catalog for a new table. Like the folder of another output, a missing namespace is created.
+func (c *inCatalog) create(ctx context.Context, request object) (*metadata, error) {
+	r, err := c.configure(ctx)
+	if err != nil {
+		return nil, err
+	}
+	request["name"], request["properties"] = c.tableName, object{"format-version": strconv.Itoa(writtenFormat)}
+	m, err := c.callForTable(ctx, r.tables, request)
+	if statusOf(err) != http.StatusNotFound {
+		return m, err
+	}
+	for level := range c.namespace {
+		err := c.call(ctx, r.namespaces, object{"namespace": c.namespace[:level+1]}, nil)
+		if isLast := level == len(c.namespace)-1; err != nil && isLast && statusOf(err) != http.StatusConflict {
+			return nil, err
+		}
+	}
+	return c.callForTable(ctx, r.tables, request)
+}
+
+// loadOrCreate returns the table's metadata. A new table is empty at first. If the process dies before it has
+// appended, the next attempt finds the empty table, and goes on.
+func (c *inCatalog) loadOrCreate(ctx context.Context, change *lake.Change) (*metadata, error) {
+	m, err := c.load(ctx)
+	if !errors.Is(err, fs.ErrNotExist) {
+		return m, err
+	} else if change.Base != nil {
+		return nil, processor.Fatal("%s was dropped while the job ran: run the job again", c.name)
+	}
+	fields, err := icebergFields(change.Columns)
+	if err != nil {
+		return nil, err
+	}
+	spec := []object{}
+	for i, name := range change.PartitionBy {
+		at := slices.IndexFunc(fields, func(f ice.NestedField) bool { return f.Name == name })
+		if at < 0 {
+			return nil, processor.Fatal("%s has no column %q to partition by", c.name, name)
+		}
+		spec = append(spec, object{"source-id": fields[at].ID, "field-id": ice.PartitionDataIDStart + i, "name": name, "transform": "identity"})
+	}
+	request := object{"schema": ice.NewSchema(0, fields...), "partition-spec": object{"spec-id": 0, "fields": spec}}
+	// Only the catalog knows how it spells the folder, with abfss:// or file: for example.
+	if m, err = c.create(ctx, object{"schema": request["schema"], "stage-create": true}); err == nil {
+		request["location"] = m.spell(change.Folder)
+		m, err = c.create(ctx, request)
+	}
+	if err != nil { // another writer may have come first, or the answer was lost
+		if m, loadErr := c.load(ctx); loadErr == nil {
+			return m, nil
+		}
+	}
+	return m, err
+}
+
+// checkUnchanged refuses a table that is not the one that the files were written for.
+func (m *metadata) checkUnchanged(change *lake.Change) error {
+	now, err := m.snapshotAt(lake.At{})
+	if err != nil {
+		return err
+	}
+	base := change.Base
+	if base == nil {
+		base = &lake.Snapshot{ID: now.ID, Folder: change.Folder, Columns: change.Columns, PartitionBy: change.PartitionBy}
+	}
+	if now.ID != base.ID {
+		return m.replaced()
+	}
+	before, beforeErr := icebergFields(base.Columns)
+	after, afterErr := icebergFields(now.Columns)
+	if err := errors.Join(beforeErr, afterErr); err != nil {
+		return err
+	}
+	hasSameColumns := (&ice.StructType{FieldList: before}).Equals(&ice.StructType{FieldList: after})
+	if !hasSameColumns || !slices.Equal(now.PartitionBy, base.PartitionBy) || now.Folder != base.Folder {
+		return processor.Fatal("another writer has changed the columns, the partitioning or the folder of %s while the job ran: run the job again", m.name)
+	}
+	return nil
+}
+
+// Commit implements lake.Committer.
+//
+// One request adds the snapshot and sets the writer's epoch, on the condition that the table still has the
+// snapshot at which the epoch was read. So of all requests for one epoch at most one succeeds, however late it
+// arrives. After any failure, the epoch in the table tells whether the commit was made.
+func (c *inCatalog) Commit(ctx context.Context, change *lake.Change) error {
+	if len(change.Remove) > 0 || change.Replaces != lake.ReplacesNothing {
+		return processor.Fatal("Millrace only appends to Iceberg tables, and can't replace files in %s: write to a new table, or to a Delta table", c.name)
+	}
+	a := &appending{change: change, id: rand.Int64()}
+	var previous *metadata
+	var failure error
+	for races, failures := 0, 0; ; {
+		m, err := c.loadOrCreate(ctx, change)
+		if err != nil {
+			return err
+		}
+		if last, err := m.epochOf(change.Writer); err != nil || change.IsSettled(last) {
+			return err
+		}
+		if previous != nil {
+			// Catalogs differ in the status for a stale request, so the table tells whether it was a race.
+			if m.LastSequence != previous.LastSequence || statusOf(failure) == http.StatusConflict {
+				races++
+			} else {
+				failures++
+			}
+		}
+		if _, isFinal := errors.AsType[*processor.Failure](failure); isFinal && failures > 0 || failures == maxFailures || races == maxRaces {
+			return failure
+		}
+		request, err := a.prepare(ctx, reader{m, c.storage})
+		if err != nil {
+			return err
+		}
+		if previous, failure = m, c.call(ctx, c.routes.Load().table, request, nil); failure == nil {
+			return nil
+		}
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-time.After(rand.N(min(longestPause, 10*time.Millisecond<<min(races+3*failures, 10)))):
+		}
+	}
+}

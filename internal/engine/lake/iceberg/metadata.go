@@ -1,0 +1,234 @@
+package iceberg
+
+import (
+	"bytes"
+	"cmp"
+	"compress/gzip"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	ice "github.com/apache/iceberg-go"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/location"
+)
+
+const (
+	// noSnapshot is the version of a table that has none.
+	noSnapshot = -1
+	// newestFormat is the last version of the specification that this package knows.
+	newestFormat = 3
+	// maxPathBytes limits a path in a table's metadata.
+	maxPathBytes = 4096
+)
+
+// metadata is a table's metadata file. It doesn't change after parseMetadata and its caller have returned.
+type metadata struct {
+	Format       int                 `json:"format-version"`
+	UUID         string              `json:"table-uuid"`
+	Location     string              `json:"location"`
+	LastSequence int64               `json:"last-sequence-number"`
+	UpdatedMs    int64               `json:"last-updated-ms"`
+	Schemas      []json.RawMessage   `json:"schemas"` // only the one that is read must be supported
+	SchemaID     int                 `json:"current-schema-id"`
+	Specs        []ice.PartitionSpec `json:"partition-specs"`
+	SpecID       int32               `json:"default-spec-id"`
+	Properties   map[string]string   `json:"properties"`
+	Current      int64               `json:"current-snapshot-id"`
+	Snapshots    []snapshot          `json:"snapshots"`
+	History      []historyEntry      `json:"snapshot-log"`
+	Keys         []json.RawMessage   `json:"encryption-keys"`
+	Refs         struct {
+		Main map[string]json.RawMessage `json:"main"`
+	} `json:"refs"`
+	// Version 1 may have these in place of the lists.
+	OnlySchema json.RawMessage `json:"schema"`
+	OnlySpec   json.RawMessage `json:"partition-spec"`
+
+	name   string // the table, for messages
+	path   string // the metadata file, for messages
+	folder string // where the table is. It differs from Location if the table was copied or moved.
+	byID   map[int64]*snapshot
+	specs  map[int32][]ice.PartitionField
+}
+
+type snapshot struct {
+	ID       int64             `json:"snapshot-id"`
+	Parent   *int64            `json:"parent-snapshot-id,omitempty"`
+	Sequence int64             `json:"sequence-number"`
+	TimeMs   int64             `json:"timestamp-ms"`
+	List     string            `json:"manifest-list"`
+	Summary  map[string]string `json:"summary"`
+	SchemaID *int              `json:"schema-id"`
+}
+
+// historyEntry says when a snapshot became the current one.
+type historyEntry struct {
+	ID     int64 `json:"snapshot-id"`
+	TimeMs int64 `json:"timestamp-ms"`
+}
+
+// parseMetadata reads a metadata file, which may be compressed.
+func parseMetadata(path string, content []byte) (*metadata, error) {
+	m := &metadata{Current: noSnapshot, name: path, path: path}
+	err := decode(path, func() (err error) {
+		if content, err = gunzip(content); err != nil {
+			return err
+		}
+		return cmp.Or(json.Unmarshal(content, m), m.index())
+	})
+	switch {
+	case m.Format > newestFormat:
+		return nil, m.unsupported(fmt.Sprintf("format version %d", m.Format), "Millrace reads versions 1 to 3")
+	case err != nil:
+		return nil, err
+	case len(m.Keys) > 0 || m.Properties["encryption.key-id"] != "":
+		return nil, m.encrypted()
+	}
+	return m, nil
+}
+
+func gunzip(content []byte) ([]byte, error) {
+	if !bytes.HasPrefix(content, []byte{0x1f, 0x8b}) {
+		return content, nil
+	}
+	r, err := gzip.NewReader(bytes.NewReader(content))
+	if err != nil {
+		return nil, err
+	}
+	if content, err = io.ReadAll(io.LimitReader(r, maxFileBytes+1)); len(content) > maxFileBytes {
+		return nil, fmt.Errorf("it expands to more than %d MiB", maxFileBytes>>20)
+	}
+	return content, err
+}
+
+// index checks what every use of the metadata relies on, and fills the unexported fields.
+func (m *metadata) index() error {
+	if m.folder = lake.Canonical(m.Location); m.Format < 1 || !location.IsAbs(m.folder) {
+		return errors.New("it lacks format-version or an absolute location")
+	}
+	if len(m.Specs) == 0 {
+		m.Specs = make([]ice.PartitionSpec, 1)
+		if err := json.Unmarshal(fmt.Appendf(nil, `{"fields":%s}`, m.OnlySpec), &m.Specs[0]); err != nil {
+			return errors.New("it has no valid partition spec")
+		}
+	}
+	m.specs = map[int32][]ice.PartitionField{}
+	for _, spec := range m.Specs {
+		var fields []ice.PartitionField
+		for _, f := range spec.Fields() {
+			fields = append(fields, f)
+		}
+		m.specs[int32(spec.ID())] = fields
+	}
+	m.byID = make(map[int64]*snapshot, len(m.Snapshots))
+	for i, s := range m.Snapshots {
+		if m.byID[s.ID] != nil || s.ID == noSnapshot {
+			return fmt.Errorf("the snapshot ID %d is repeated or invalid", s.ID)
+		}
+		m.byID[s.ID] = &m.Snapshots[i]
+	}
+	if m.Current != noSnapshot && m.byID[m.Current] == nil {
+		return fmt.Errorf("it lacks its current snapshot %d", m.Current)
+	}
+	return nil
+}
+
+// id returns the table's unique ID. The earliest tables have none.
+func (m *metadata) id() string { return cmp.Or(m.UUID, m.Location) }
+
+// resolve returns where a file that the table names is.
+//
+// Iceberg records absolute paths. A path below the recorded location is looked for below the folder where the
+// table was found, so a copy reads its own files, and never those of the original. No path leaves that folder.
+func (m *metadata) resolve(path string) (string, error) {
+	if len(path) > maxPathBytes {
+		return "", damaged(m.path, fmt.Errorf("the table names a path of %d bytes", len(path)))
+	}
+	if rest, isInside := location.Inside(lake.Canonical(m.Location), lake.Canonical(path)); isInside {
+		path = m.folder + "/" + rest
+	}
+	found, err := lake.Within(m.folder, path)
+	if err != nil {
+		return "", processor.Fatal("%v", err)
+	}
+	return found, nil
+}
+
+// snapshotAt describes a snapshot. As in Spark, the current one has the table's current columns, and one that is
+// chosen by its ID or time has the columns that it was written with.
+func (m *metadata) snapshotAt(at lake.At) (*lake.Snapshot, error) {
+	id, err := m.choose(at)
+	if err != nil {
+		return nil, err
+	}
+	schemaID, timeMs := m.SchemaID, m.UpdatedMs
+	if s := m.byID[id]; s != nil {
+		if timeMs = s.TimeMs; s.SchemaID != nil && (at.Version != nil || !at.Time.IsZero()) {
+			schemaID = *s.SchemaID
+		}
+	}
+	columns, err := m.columns(schemaID)
+	if err != nil {
+		return nil, err
+	}
+	found := &lake.Snapshot{ID: m.id(), Folder: m.folder, Version: id, Time: time.UnixMilli(timeMs).UTC(), Columns: columns}
+	for _, f := range m.specs[m.SpecID] {
+		at := slices.IndexFunc(columns, func(c lake.Field) bool { return int(c.ID) == f.SourceID() })
+		if _, isIdentity := f.Transform.(ice.IdentityTransform); isIdentity && at >= 0 {
+			found.PartitionBy = append(found.PartitionBy, columns[at].Name)
+		}
+	}
+	return found, nil
+}
+
+// choose returns the ID of a snapshot. A time is looked up in the history, which knows about rollbacks and branches.
+func (m *metadata) choose(at lake.At) (int64, error) {
+	id := m.Current
+	if at.Version != nil {
+		id = *at.Version
+	} else if !at.Time.IsZero() {
+		id = noSnapshot
+		for _, e := range m.History {
+			if e.TimeMs <= at.Time.UnixMilli() {
+				id = e.ID
+			}
+		}
+		if id == noSnapshot {
+			return 0, processor.Fatal("%s has no snapshot at or before %s%s", m.name, at.Time.UTC().Format(time.RFC3339Nano), m.oldest())
+		}
+	}
+	if id != noSnapshot && m.byID[id] == nil {
+		return 0, m.noSuchSnapshot(id)
+	}
+	return id, nil
+}
+
+func (m *metadata) oldest() string {
+	if len(m.History) == 0 {
+		return ""
+	}
+	first := m.History[0]
+	return fmt.Sprintf(": the oldest is %d, of %s", first.ID, time.UnixMilli(first.TimeMs).UTC().Format(time.RFC3339Nano))
+}
+
+func (m *metadata) noSuchSnapshot(id int64) error {
+	return processor.Fatal("%s has no snapshot with the ID %d, or it has expired%s", m.name, id, m.oldest())
+}
+
+func (m *metadata) replaced() error {
+	return processor.Fatal("%s was dropped and created again while the job ran: run the job again", m.name)
+}
+
+func (m *metadata) unsupported(feature, remedy string) error {
+	return processor.Fatal("the Iceberg table %s has %s, which Millrace doesn't support: %s", m.name, feature, remedy)
+}
+
+func (m *metadata) encrypted() error {
+	return m.unsupported("encryption", "read it with Spark")
+}

@@ -1,0 +1,239 @@
+// Package iceberg reads Apache Iceberg tables of versions 1 to 3, and appends to them through a REST catalog.
+// It decides which files and rows belong to a snapshot, and reads no data file.
+//
+// It uses only the root package of iceberg-go, for schemas and manifests. The packages table and catalog would
+// add 130 ms to every start of the program.
+package iceberg
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"iter"
+	"strconv"
+	"strings"
+	"sync/atomic"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/location"
+)
+
+const (
+	// maxFileBytes limits a metadata file, a manifest list, a manifest and a deletion vector.
+	maxFileBytes = 256 << 20
+	// maxHintLag limits how many versions are newer than the one in version-hint.text.
+	maxHintLag = 1000
+	// metadataFolder is the name of the folder with all files but the data files.
+	metadataFolder = "metadata"
+	// metadataSuffix ends the name of a metadata file. Old writers append .gz to it.
+	metadataSuffix = ".metadata.json"
+)
+
+// table is the part of a table that doesn't depend on how its current metadata is found.
+type table struct {
+	storage lake.Storage
+	load    func(context.Context) (*metadata, error)
+	loaded  atomic.Pointer[metadata] // by the last call of Snapshot
+}
+
+// Open returns the table in a folder that has metadata/version-hint.text, or the table that a metadata file
+// describes. The path is absolute. Open does no I/O.
+func Open(storage lake.Storage, folderOrMetadataFile string) lake.Table {
+	path := location.Clean(folderOrMetadataFile)
+	return &table{storage: storage, load: func(ctx context.Context) (*metadata, error) {
+		if IsMetadataFile(path) {
+			return loadFile(ctx, storage, path)
+		}
+		return loadFolder(ctx, storage, path)
+	}}
+}
+
+// IsMetadataFile reports whether a path has the name of a table's metadata file.
+func IsMetadataFile(path string) bool {
+	return strings.HasSuffix(strings.TrimSuffix(path, ".gz"), metadataSuffix)
+}
+
+// Snapshot implements lake.Table.
+func (t *table) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error) {
+	m, err := t.load(ctx)
+	if err != nil {
+		return nil, err
+	}
+	t.loaded.Store(m)
+	return m.snapshotAt(at)
+}
+
+// Files implements lake.Table.
+func (t *table) Files(ctx context.Context, s *lake.Snapshot) iter.Seq2[*lake.File, error] {
+	return t.Appended(ctx, noSnapshot, s)
+}
+
+// Appended implements lake.Table. After a table without snapshots, all rows are new.
+func (t *table) Appended(ctx context.Context, after int64, s *lake.Snapshot) iter.Seq2[*lake.File, error] {
+	return func(yield func(*lake.File, error) bool) {
+		l, err := t.listing(ctx, s)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		each := func(f *lake.File) bool { return yield(f, nil) }
+		if after == noSnapshot {
+			err = l.all(ctx, s.Version, each)
+		} else {
+			err = l.appended(ctx, after, s.Version, each)
+		}
+		if err != nil && err != errStopped {
+			yield(nil, err)
+		}
+	}
+}
+
+// listing prepares to list a snapshot's files, with metadata that has the snapshot.
+func (t *table) listing(ctx context.Context, s *lake.Snapshot) (_ *listing, err error) {
+	m := t.loaded.Load()
+	if m == nil || m.id() != s.ID || m.byID[s.Version] == nil {
+		if m, err = t.load(ctx); err != nil {
+			return nil, err
+		}
+	}
+	if m.id() != s.ID {
+		return nil, m.replaced()
+	}
+	return newListing(t.storage, m, s.Columns), nil
+}
+
+// loadFile reads a metadata file. The table's folder is where that file is found, whatever the file says.
+func loadFile(ctx context.Context, storage lake.Storage, path string) (*metadata, error) {
+	content, err := readFile(ctx, storage, path)
+	if err != nil {
+		return nil, err
+	}
+	m, err := parseMetadata(path, content)
+	if err != nil {
+		return nil, err
+	}
+	if location.Base(location.Dir(path)) == metadataFolder {
+		m.folder = location.Dir(location.Dir(path))
+	} else if _, err := lake.Within(m.folder, path); err != nil {
+		return nil, processor.Fatal("%s is outside its Iceberg table: name a file in the table's folder %s/", path, metadataFolder)
+	}
+	m.name = m.folder
+	return m, nil
+}
+
+// loadFolder reads the metadata file that version-hint.text names.
+func loadFolder(ctx context.Context, storage lake.Storage, folder string) (*metadata, error) {
+	in := location.Join(folder, metadataFolder)
+	hintPath := location.Join(in, "version-hint.text")
+	content, err := readFile(ctx, storage, hintPath)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, explainMissingHint(ctx, storage, folder)
+	} else if err != nil {
+		return nil, err
+	}
+	hint := strings.TrimSpace(string(content))
+	if hint == "" || len(hint) > maxPathBytes || strings.ContainsAny(hint, "/\\\x00") {
+		return nil, damaged(hintPath, errors.New("it holds neither a version nor a file's name"))
+	}
+	path, err := findVersion(ctx, storage, in, hint)
+	if err != nil {
+		return nil, err
+	} else if path == "" {
+		return nil, damaged(hintPath, fmt.Errorf("there is no metadata file for its version %q", hint))
+	}
+	// A writer commits by creating the next file, and may crash before it updates the hint.
+	if version, err := strconv.ParseUint(hint, 10, 32); err == nil {
+		for lag := uint64(1); ; lag++ {
+			next, err := firstExisting(ctx, storage, in, numberedNames(strconv.FormatUint(version+lag, 10)))
+			if err != nil {
+				return nil, err
+			} else if next == "" {
+				break
+			} else if lag > maxHintLag {
+				return nil, damaged(hintPath, fmt.Errorf("it is more than %d versions behind", maxHintLag))
+			}
+			path = next
+		}
+	}
+	return loadFile(ctx, storage, path)
+}
+
+// findVersion returns the metadata file for a hint, or "". Spark's hint is a number, and others write a name.
+func findVersion(ctx context.Context, storage lake.Storage, folder, hint string) (string, error) {
+	if IsMetadataFile(hint) {
+		return firstExisting(ctx, storage, folder, []string{hint})
+	}
+	return firstExisting(ctx, storage, folder, append(numberedNames(hint), hint+metadataSuffix, hint+".gz"+metadataSuffix))
+}
+
+func numberedNames(version string) []string {
+	return []string{"v" + version + metadataSuffix, "v" + version + ".gz" + metadataSuffix, "v" + version + metadataSuffix + ".gz"}
+}
+
+func firstExisting(ctx context.Context, storage lake.Storage, folder string, names []string) (string, error) {
+	for _, name := range names {
+		path := location.Join(folder, name)
+		if file, err := storage.Open(ctx, path); err == nil {
+			return path, file.Close()
+		} else if !errors.Is(err, fs.ErrNotExist) {
+			return "", err
+		}
+	}
+	return "", nil
+}
+
+// explainMissingHint doesn't guess: the newest metadata file may belong to a commit that failed.
+func explainMissingHint(ctx context.Context, storage lake.Storage, folder string) error {
+	for entry, err := range storage.List(ctx, location.Join(folder, metadataFolder), "") {
+		if err != nil {
+			return err
+		}
+		if IsMetadataFile(entry.Name) {
+			return processor.Fatal("%s is an Iceberg table without metadata/version-hint.text, so only its catalog knows the current snapshot: "+
+				"name it as iceberg://HOST/NAMESPACE/TABLE, or name a metadata file, as in %[1]s/metadata/NAME%s", folder, metadataSuffix)
+		}
+	}
+	return fmt.Errorf("%s has no Iceberg table: %w", folder, fs.ErrNotExist)
+}
+
+func readFile(ctx context.Context, storage lake.Storage, path string) ([]byte, error) {
+	file, err := storage.Open(ctx, path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	return readRange(file, path, 0, file.Size())
+}
+
+func readRange(file lake.Opened, path string, offset, length int64) ([]byte, error) {
+	if offset < 0 || length < 0 || length > file.Size()-offset {
+		return nil, damaged(path, fmt.Errorf("it has no %d bytes at offset %d", length, offset))
+	}
+	if length > maxFileBytes {
+		return nil, processor.Fatal("%s: Iceberg metadata of more than %d MiB in one file is not supported", path, maxFileBytes>>20)
+	}
+	content := make([]byte, length)
+	_, err := io.ReadFull(io.NewSectionReader(file, offset, length), content)
+	return content, err
+}
+
+// damaged returns the error for a file that breaks the specification. The reason may quote the file.
+func damaged(path string, reason error) error {
+	return processor.Fatal("%s, a file of an Iceberg table, is damaged: %.300s", path, strings.ToValidUTF8(reason.Error(), "?"))
+}
+
+// decode runs a library's decoder. A file's content must not crash the process, so a panic counts as damage.
+func decode(path string, decoder func() error) (err error) {
+	defer func() {
+		if r := recover(); r != nil {
+			err = damaged(path, fmt.Errorf("%v", r))
+		}
+	}()
+	if err := decoder(); err != nil {
+		return damaged(path, err)
+	}
+	return nil
+}

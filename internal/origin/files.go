@@ -101,7 +101,7 @@ func checkVersion(file *os.File, wanted *originpb.File) (*originpb.File, error) 
 		return nil, statusOf(err)
 	}
 	now := Describe(wanted.GetPath(), info)
-	if !sameVersion(now, wanted) && !hasOnlyGrown(file, wanted) {
+	if !sameVersion(now, wanted) && !isOfTable(now, wanted) && !hasOnlyGrown(file, wanted) {
 		return nil, status.Error(codes.Aborted, "it has changed since the job began")
 	}
 	return now, nil
@@ -139,6 +139,12 @@ func hasOnlyGrown(file *os.File, wanted *originpb.File) bool {
 	}
 	begins, err := fileid.Begins(file, &bookmarkpb.Fingerprint{Bytes: wanted.GetSizeBytes(), Ends: wanted.GetEnds()})
 	return err == nil && begins
+}
+
+// isOfTable reports whether the wanted file comes from the log of a Delta or Iceberg table, which has no exact
+// times, and whether the file has the size that the log gives.
+func isOfTable(now, wanted *originpb.File) bool {
+	return wanted.GetModifiedUnixNanos() == 0 && now.GetSizeBytes() == wanted.GetSizeBytes()
 }
 
 func sameVersion(a, b *originpb.File) bool {

@@ -195,7 +195,7 @@ func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r R
 	}
 	return []processor.Part{{
 		Name: p.Name, Given: p.Given, Folders: p.Folders, FromRow: from, ToRow: to, Whole: to-from == e.rowsBefore(math.MaxInt64),
-		Path: func() (string, error) { return e.path, nil }, Check: func() error { return nil }, Floats: e.floats,
+		Path: func() (string, error) { return e.path, nil }, Check: func() error { return nil }, Floats: e.floats, Lake: e.renumbered(p.Lake),
 	}}, nil
 }
 
@@ -212,7 +212,7 @@ func (e *excerpt) fill(ctx context.Context, p remotePart, block []group) error {
 	if e.complete {
 		return nil
 	}
-	l, err := p.footer.layOut(block, e.selection)
+	l, err := p.footer.layOut(block, storedSelection(e.selection, p.Lake))
 	if err != nil {
 		return p.footer.invalid(err)
 	}

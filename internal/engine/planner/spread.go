@@ -130,7 +130,7 @@ func (b *builder) offerSourceAsTable(input *derive.Relation) {
 	}
 	input.Name, input.Whole = t.GetName(), true
 	if !slices.ContainsFunc(b.tables, func(known *workpb.Table) bool { return known.GetName() == t.GetName() }) {
-		files := &workpb.Plan{Fragments: fragments, Format: b.plan.GetFormat(), Columns: b.plan.GetColumns(), Mixed: b.plan.GetMixed()}
+		files := &workpb.Plan{Fragments: fragments, Format: b.plan.GetFormat(), Columns: b.plan.GetColumns(), Mixed: b.plan.GetMixed(), LakeSchema: b.plan.GetLakeSchema()}
 		b.tables = append(b.tables, &workpb.Table{Name: t.GetName(), Source: t.GetSource(), Columns: b.columns, Files: proto.CloneOf(files)})
 	}
 }

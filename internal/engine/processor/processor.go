@@ -177,6 +177,10 @@ type Part struct {
 	// Object opens a Parquet file in a bucket or on a web server; nil for other parts. Package excerpt turns
 	// such a part into parts that have Path and Floats.
 	Object func() (Object, error)
+	// Resolve prepares a file of a Delta or Iceberg table for reading by path; nil for other parts. In its
+	// result, Lake is set, and FromRow and ToRow count the deleted rows too.
+	Resolve func(ctx context.Context) (Part, error)
+	Lake    *LakeFile
 }
 
 // Object is one version of a file in a bucket or on a web server.

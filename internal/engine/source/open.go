@@ -53,7 +53,11 @@ func verify(file File, f *workpb.Fragment) error {
 	if err != nil {
 		return openError(f, err)
 	}
-	if info.Size() != f.GetSizeBytes() || info.ModTime().UnixNano() != f.GetModifiedUnixNanos() {
+	switch {
+	case f.GetLake() != nil && info.Size() != f.GetSizeBytes():
+		return damaged(f, "it has %d bytes, and not %d", info.Size(), f.GetSizeBytes())
+	case f.GetLake() != nil: // the log has no exact time
+	case info.Size() != f.GetSizeBytes() || info.ModTime().UnixNano() != f.GetModifiedUnixNanos():
 		return Changed(f)
 	}
 	return nil

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"io"
 
@@ -12,14 +13,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// object returns a fragment's object for package excerpt, if the roots allow it.
-func (o Options) object(f *workpb.Fragment) (processor.Object, error) {
+// object returns a fragment's object for package excerpt, if the roots allow it. The files of a Delta or Iceberg
+// table never change, so the table's ID serves as their version.
+func (o Options) object(f *workpb.Fragment, tableID string) (processor.Object, error) {
 	r, err := remoteOf(f, o)
 	if err != nil {
 		return processor.Object{}, openError(f, err)
 	}
 	return processor.Object{
-		URL: f.GetPath(), Version: r.object.Version, Size: f.GetSizeBytes(),
+		URL: f.GetPath(), Version: cmp.Or(tableID, r.object.Version), Size: f.GetSizeBytes(),
 		Copy: func(ctx context.Context, offset, length int64, to io.Writer) error {
 			return readFailed(ctx, f, r.copy(ctx, offset, length, to))
 		},
@@ -54,7 +56,7 @@ func (s *sniffer) footerOf(f *workpb.Fragment) (*excerpt.Footer, error) {
 	if s.Format != pb.Format_FORMAT_PARQUET || !s.options.isRemote(f) {
 		return nil, nil
 	}
-	object, err := s.options.object(f)
+	object, err := s.options.object(f, "")
 	if err != nil {
 		return nil, err
 	}

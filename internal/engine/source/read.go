@@ -27,6 +27,7 @@ type Reader struct {
 	files   bool // see OfFiles
 	raw     bool // opened text includes the byte order mark, the preamble and the header
 	source  *pb.Source
+	lake    lakeTable
 	options Options
 
 	assumedHeader []string // see Plan.assumed_header
@@ -34,7 +35,7 @@ type Reader struct {
 
 // NewReader returns a reader for a source. It ignores the plan's fragments and stages.
 func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
-	r := &Reader{headers: plan.GetHeaders(), source: src, options: o, input: processor.Input{
+	r := &Reader{headers: plan.GetHeaders(), source: src, lake: newLakeTable(plan.GetLakeSchema()), options: o, input: processor.Input{
 		Format: cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
 		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
 		DirFolder: plan.GetInputFolder(),
@@ -99,15 +100,7 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 	}
 	switch {
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
-		p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
-		p.Slice = func(from, to int64) processor.Part {
-			return r.Parts([]*workpb.Split{{Source: f, From: from, To: to}})[0]
-		}
-		if r.options.isRemote(f) {
-			p.Object = func() (processor.Object, error) { return r.options.object(f) }
-		} else {
-			p.Floats = fromFooter(r, f, format.ParquetFloats)
-		}
+		return r.parquetPart(p, s)
 	case r.input.Format == pb.Format_FORMAT_FILES:
 		p.ToRow = 1
 		p.Unread = func(ctx context.Context) processor.Records {
@@ -125,6 +118,24 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 			asStored := !p.Compressed && !encoded(r.source) && f.GetSection() == nil
 			p.Plain = p.File != nil && asStored
 		}
+	}
+	return p
+}
+
+// parquetPart completes the part of a Parquet file.
+func (r *Reader) parquetPart(p processor.Part, s *workpb.Split) processor.Part {
+	f := s.GetSource()
+	p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
+	p.Slice = func(from, to int64) processor.Part {
+		return r.Parts([]*workpb.Split{{Source: f, From: from, To: to}})[0]
+	}
+	if r.options.isRemote(f) {
+		p.Object = func() (processor.Object, error) { return r.options.object(f, r.lake.GetTableId()) }
+	} else {
+		p.Floats = fromFooter(r, f, format.ParquetFloats)
+	}
+	if f.GetLake() != nil {
+		p.Resolve = func(ctx context.Context) (processor.Part, error) { return r.resolve(ctx, p, f) }
 	}
 	return p
 }

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 
@@ -66,7 +67,7 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 		if stopped {
 			return
 		}
-		if err = cmp.Or(err, invalid); err != nil {
+		if err = cmp.Or(err, invalid); err != nil && !errors.As(err, new(*processor.Failure)) {
 			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formats.Of(r.input.Format).Title, err)
 		}
 		if err = cmp.Or(verify(in, f), ctx.Err(), err); err != nil {
@@ -78,6 +79,8 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 // rows yields the record batches that may overlap a split, each with the number of its first row.
 func (r *Reader) rows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	switch {
+	case s.GetSource().GetLake() != nil:
+		return r.lakeRows(ctx, in, s, yield)
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		return parquetRows(ctx, in, s, yield)
 	case s.GetSource().GetUnit() == workpb.Unit_UNIT_ROWS:

@@ -1,7 +1,6 @@
 package source
 
 import (
-	"context"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -94,10 +93,4 @@ func lakeFragment(columns []lake.Field, file *lake.File) *workpb.Fragment {
 	}
 	setRows(f, max(records, -1))
 	return f
-}
-
-// CountRows gives the fragments of OfSnapshot their number of records where the log lacks it. It reads Iceberg's
-// positional deletes, and the footers of files that have no statistics.
-func CountRows(ctx context.Context, fragments []*workpb.Fragment, o Options) error {
-	return nil
 }

@@ -27,12 +27,16 @@ func OpenTable(ctx context.Context, t *workpb.Table, o Options) (in processor.In
 	if err != nil {
 		return in, "", err
 	}
+	r := NewReader(t.GetSource(), t.GetFiles(), o)
 	splits, hash := make([]*workpb.Split, len(fragments)), fnv.New64a()
 	for i, f := range fragments {
 		splits[i] = &workpb.Split{Source: f, To: f.GetExtent()}
 		fmt.Fprintln(hash, f.GetPath()+f.GetVersion(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
+		if f.GetLake() != nil { // another snapshot may have the same files
+			fmt.Fprintln(hash, r.lake.digest(), digestOf(f.GetLake()))
+		}
 	}
-	return NewReader(t.GetSource(), t.GetFiles(), o).Input(splits), fmt.Sprint(hash.Sum64()), nil
+	return r.Input(splits), fmt.Sprint(hash.Sum64()), nil
 }
 
 func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {

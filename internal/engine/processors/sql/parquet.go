@@ -20,10 +20,14 @@ import (
 // parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
 // before and after that the files are unchanged.
 func (r *run) parquet(ctx context.Context) error {
-	if r.needsOwnReader() {
+	resolved, err := r.resolve(ctx, r.in)
+	if err != nil {
+		return err
+	}
+	if r.needsOwnReader() || confusesDuckDB(resolved) {
 		return r.records(ctx)
 	}
-	local, err := r.fetch(ctx, r.in, excerpt.Request{Selection: r.selection("batch"), Divisible: r.a.Divisible})
+	local, err := r.fetch(ctx, resolved, excerpt.Request{Selection: r.selection("batch"), Divisible: r.a.Divisible})
 	if err != nil {
 		return err
 	}
@@ -85,6 +89,7 @@ const rowNumber = "file_row_number"
 // are read as one list. Rows is 0 unless the input is joined. DuckDB expects that many of an input whose files are split.
 func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (string, error) {
 	var selects, paths []string
+	bits := int64(0)
 	for i, part := range in.Parts {
 		path, err := realPath(part)
 		if err != nil {
@@ -93,8 +98,8 @@ func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (str
 		if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") { // DuckDB's patterns take \ for /
 			return "", processor.Fatal("SQL can't read %s, whose path has both a backslash and one of * ? [: rename it", part.Name)
 		}
-		if paths = append(paths, path); !part.Whole || i+1 == len(in.Parts) || !in.Parts[i+1].Whole {
-			selects, paths = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows)), nil
+		if paths, bits = append(paths, path), bits+bitsOf(part); i+1 == len(in.Parts) || !readsTogether(part, in.Parts[i+1], bits) {
+			selects, paths, bits = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows)), nil, 0
 		}
 	}
 	return unionOf(selects, columns), nil
@@ -118,9 +123,9 @@ const maxSurveyed = 64
 // selectFiles returns a query for whole files, or for one part of a file. Most writers leave NaN out of their
 // statistics, and DuckDB would skip such rows without can_have_nan.
 func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor.Part, paths []string, rows int64) string {
-	var list, schema []string
-	options, where, file := "hive_partitioning = false, can_have_nan = true", "", "CAST(file_index AS BIGINT) + 1" // the number of a row's file
-	if format.Find(in.Columns, "file_index") != nil {                                                              // the files' column hides DuckDB's
+	var list, schema, conditions []string
+	options, file := "hive_partitioning = false, can_have_nan = true", "CAST(file_index AS BIGINT) + 1" // the number of a row's file
+	if format.Find(in.Columns, "file_index") != nil {                                                   // the files' column hides DuckDB's
 		name := reader.Distinct(append(format.NamesOf(in.Columns), "filename"))[len(in.Columns)]
 		options += ", filename = " + duckdb.QuoteString(name)
 		file = fmt.Sprintf("list_position(%s, %s)", duckdb.QuoteStrings(paths), duckdb.QuoteName(name))
@@ -133,13 +138,16 @@ func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor
 	})
 	for _, c := range columns {
 		value := duckdb.QuoteName(c.GetName())
-		if fromPath(in, c) {
+		switch {
+		case fromPath(in, c):
 			var values []string
 			for _, part := range parts {
 				values = append(values, PathValue(part, c.GetName()))
 			}
-			value = fmt.Sprintf("([%s])[%s]", strings.Join(values, ", "), file)
-		} else {
+			value = ofFile(values, file)
+		case parts[0].Lake != nil:
+			value = lakeValue(parts, c.GetName(), file)
+		default:
 			schema = append(schema, fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}", duckdb.QuoteString(c.GetName()), duckdb.QuoteString(c.GetType())))
 		}
 		if format.Find(in.Columns, c.GetName()).GetRounds() {
@@ -153,13 +161,20 @@ func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor
 		options += ", union_by_name = true"
 	}
 	if !parts[0].Whole {
-		where = fmt.Sprintf(" WHERE %s >= %d AND %[1]s < %[3]d", rowNumber, parts[0].FromRow, parts[0].ToRow)
+		conditions = append(conditions, fmt.Sprintf("%s >= %d AND %[1]s < %[3]d", rowNumber, parts[0].FromRow, parts[0].ToRow))
 		if rows > 0 {
 			share := float64(parts[0].ToRow-parts[0].FromRow) / float64(max(estimatedRows(in), 1))
 			options += fmt.Sprintf(", explicit_cardinality = %.0f", share*float64(rows)/filterSelectivity)
 		}
 	}
-	return fmt.Sprintf("SELECT %s FROM read_parquet(%s, %s)%s", strings.Join(list, ", "), pathList(paths), options, where)
+	if remains := notDeleted(parts, file); remains != "" {
+		conditions = append(conditions, remains)
+	}
+	query := fmt.Sprintf("SELECT %s FROM read_parquet(%s, %s)", strings.Join(list, ", "), pathList(paths), options)
+	if len(conditions) > 0 {
+		query += " WHERE " + strings.Join(conditions, " AND ")
+	}
+	return query
 }
 
 // unrounded returns an expression for a DOUBLE column that fails where a 64-bit integer may have
@@ -172,8 +187,8 @@ func unrounded(name string, floats [][]string, file string) string {
 	}
 	message := "the column " + column + " has integers in some files and floats in others, and DOUBLE may round its numbers from 2^53: " +
 		"query these files in separate jobs, or rewrite them with one type"
-	return fmt.Sprintf("CASE WHEN abs(%s) BETWEEN pow(2, 53) AND pow(2, 64) AND NOT ([%s])[%s] THEN error(%s) ELSE %[1]s END",
-		column, strings.Join(isFloat, ", "), file, duckdb.QuoteString(message))
+	return fmt.Sprintf("CASE WHEN abs(%s) BETWEEN pow(2, 53) AND pow(2, 64) AND NOT %s THEN error(%s) ELSE %[1]s END",
+		column, ofFile(isFloat, file), duckdb.QuoteString(message))
 }
 
 // fromPath reports whether a column is filename or a folder's column, which the files don't hold.

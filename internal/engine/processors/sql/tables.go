@@ -204,7 +204,11 @@ func (r *run) create(ctx context.Context, i *instance, t *table, object string) 
 // selectTable returns a query for a table's records. It attaches them, unless DuckDB reads them by path.
 func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, error) {
 	columns := r.stash.shown(t.GetColumns())
-	needsOwnReader := hasWideDecimals(t.in, columns) || slices.ContainsFunc(t.GetColumns(), r.stash.has)
+	resolved, err := r.resolve(ctx, t.in)
+	if err != nil {
+		return "", err
+	}
+	needsOwnReader := confusesDuckDB(resolved) || hasWideDecimals(t.in, columns) || slices.ContainsFunc(t.GetColumns(), r.stash.has)
 	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 && !needsOwnReader {
 		var request excerpt.Request // other steps may use a loaded table, so it is complete
 		var rows int64
@@ -212,7 +216,7 @@ func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, e
 			rows = estimatedRows(t.in)
 			request = excerpt.Request{Selection: r.selection(t.GetName()), Again: !r.a.OnlyBatch}
 		}
-		local, err := r.fetch(ctx, t.in, request)
+		local, err := r.fetch(ctx, resolved, request)
 		if err != nil {
 			return "", err
 		}

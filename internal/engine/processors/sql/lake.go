@@ -1,0 +1,159 @@
+package sql
+
+import (
+	"context"
+	"encoding/base64"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// resolve returns an input in which the files of a Delta or Iceberg table have their mappings and deleted rows.
+func (r *run) resolve(ctx context.Context, in processor.Input) (processor.Input, error) {
+	reads, ctx := errgroup.WithContext(ctx)
+	if reads.SetLimit(max(r.a.Threads, 1)); isRemote(in) {
+		reads.SetLimit(bucket.Requests)
+	}
+	in.Parts = slices.Clone(in.Parts)
+	for i, part := range in.Parts {
+		if part.Resolve != nil {
+			reads.Go(func() (err error) { in.Parts[i], err = part.Resolve(ctx); return err })
+		}
+	}
+	return in, reads.Wait()
+}
+
+// confusesDuckDB reports whether only the own reader can read one of a table's files.
+func confusesDuckDB(in processor.Input) bool {
+	return slices.ContainsFunc(in.Parts, func(p processor.Part) bool { return p.Lake != nil && p.Lake.Mapping.NeedsOwnReader })
+}
+
+// maxBits is the length of the longest string of bits that DuckDB can index.
+const maxBits = math.MaxInt32
+
+// readsTogether reports whether one scan can read a file after some others. Bits is the sum of their bitsOf.
+func readsTogether(last, next processor.Part, bits int64) bool {
+	if !last.Whole || !next.Whole {
+		return false
+	}
+	return last.Lake == nil || last.Lake.Mapping == next.Lake.Mapping && bits+bitsOf(next) <= maxBits
+}
+
+// bitsOf returns the most bits that notDeleted needs for a part.
+func bitsOf(p processor.Part) int64 {
+	if p.Lake == nil || p.Lake.Deleted.IsEmpty() {
+		return 0
+	}
+	return p.ToRow - p.FromRow
+}
+
+// ofFile returns an expression that picks one of some values by the number of a row's file.
+func ofFile(values []string, file string) string {
+	return fmt.Sprintf("([%s])[%s]", strings.Join(values, ", "), file)
+}
+
+// notDeleted returns a condition that the remaining rows of some parts pass; "" if none is deleted. It tests one
+// string of bits, which has a range for each part: from its first deleted row to its last.
+func notDeleted(parts []processor.Part, file string) string {
+	var bits []byte
+	var firsts, lasts, shifts []string
+	used := int64(0)
+	for _, p := range parts {
+		first, last := int64(0), int64(-1)
+		if p.Lake != nil {
+			rows := p.Lake.Deleted.Iterator()
+			for rows.AdvanceIfNeeded(uint64(p.FromRow)); rows.HasNext() && rows.PeekNext() < uint64(p.ToRow); {
+				if last < 0 {
+					first = int64(rows.PeekNext())
+				}
+				last = int64(rows.Next())
+				at := used + last - first
+				bits = append(bits, make([]byte, int(at/8)+1-len(bits))...)
+				bits[at/8] |= 0x80 >> (at % 8)
+			}
+		}
+		firsts, lasts = append(firsts, strconv.FormatInt(first, 10)), append(lasts, strconv.FormatInt(last, 10))
+		shifts, used = append(shifts, strconv.FormatInt(used-first, 10)), used+last+1-first
+	}
+	if used == 0 {
+		return ""
+	}
+	return fmt.Sprintf("CASE WHEN %s BETWEEN %s AND %s THEN get_bit(CAST(from_base64('%s') AS BIT), CAST(%[1]s + %[5]s AS INTEGER)) = 0 ELSE true END",
+		rowNumber, ofFile(firsts, file), ofFile(lasts, file), base64.StdEncoding.EncodeToString(bits), ofFile(shifts, file))
+}
+
+// lakeValue returns an expression for a table's column in files with one mapping. It needs a cast to the column's type.
+func lakeValue(parts []processor.Part, column, file string) string {
+	m := parts[0].Lake.Mapping.Column(column)
+	if _, inLog := parts[0].Lake.Values[m.Name]; !inLog {
+		return mappedValue(m, duckdb.QuoteName(m.StoredName))
+	}
+	values := make([]string, len(parts))
+	for i, part := range parts {
+		if values[i] = "NULL"; part.Lake.Values[m.Name] != nil {
+			values[i] = duckdb.QuoteString(*part.Lake.Values[m.Name])
+		}
+	}
+	return ofFile(values, file)
+}
+
+// fromEpoch makes each type of timestamp from another. Unlike a cast, it ignores the job's time zone: Spark's
+// instants are often stored without one.
+var fromEpoch = map[string]string{
+	reader.TimestampTZ: "make_timestamptz(epoch_us(%s))", "TIMESTAMP": "make_timestamp(epoch_us(%s))", "TIMESTAMP_NS": "make_timestamp_ns(epoch_ns(%s))",
+}
+
+// mappedValue returns an expression that gives a stored value the names of the table's field, at every depth.
+// DuckDB's option `schema` matches field IDs only for whole columns.
+func mappedValue(m processor.Match, value string) string {
+	member := func(of, name string) string {
+		return fmt.Sprintf("struct_extract(%s, %s)", of, duckdb.QuoteString(name))
+	}
+	const element = `"element/"` // an inner lambda needs no outer element
+	switch {
+	case m.IsMissing():
+		return fmt.Sprintf("CAST(NULL AS %s)", m.Type)
+	case isStoredAsIs(m):
+		return value
+	case m.Kind == "LIST":
+		return fmt.Sprintf("list_transform(%s, lambda %s: %s)", value, element, mappedValue(m.Children[0], element))
+	case m.Kind == "MAP":
+		return fmt.Sprintf("map_from_entries(list_transform(map_entries(%s), lambda %s: struct_pack(key := %s, value := %s)))",
+			value, element, mappedValue(m.Children[0], member(element, "key")), mappedValue(m.Children[1], member(element, "value")))
+	case m.Kind == "STRUCT":
+		var members []string
+		for _, child := range m.Children {
+			members = append(members, duckdb.QuoteName(child.Name)+" := "+mappedValue(child, member(value, child.StoredName)))
+		}
+		return fmt.Sprintf("CASE WHEN %s IS NOT NULL THEN struct_pack(%s) END", value, strings.Join(members, ", "))
+	case fromEpoch[m.Type] != "": // DuckDB folds the condition, and can then skip row groups by the column
+		return fmt.Sprintf("CASE WHEN typeof(%s) = '%s' THEN CAST(%[1]s AS %[2]s) ELSE %s END", value, m.Type, fmt.Sprintf(fromEpoch[m.Type], value))
+	case m.StoredType == "BLOB" && m.Type == "VARCHAR": // a cast would escape bytes
+		return "decode(" + value + ")"
+	case m.Type == "BLOB":
+		return "encode(" + value + ")"
+	}
+	return value
+}
+
+// isStoredAsIs reports whether a file has a field with the table's names and types.
+func isStoredAsIs(m processor.Match) bool {
+	if m.Kind == "" {
+		return m.StoredType == m.Type && fromEpoch[m.Type] == "" // Arrow and DuckDB disagree about the zones of old files
+	}
+	for i, child := range m.Children {
+		if child.Index != i || m.Kind == "STRUCT" && child.StoredName != child.Name || !isStoredAsIs(child) {
+			return false
+		}
+	}
+	return true // a cast drops the members behind them
+}

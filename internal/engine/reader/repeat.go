@@ -1,0 +1,29 @@
+package reader
+
+import (
+	"encoding/hex"
+	"fmt"
+	"regexp"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+)
+
+// Repeat returns a column whose rows all have one value, which is text that DuckDB casts to a type.
+func Repeat(text, typ string, rows int) (arrow.Array, error) {
+	b := newBuilder("", typ, &Column{}, &Options{Zone: time.UTC, Fallback: unescapeBlob})
+	for range rows {
+		if !b.appendValue([]byte(text)) && !b.appendFallback([]byte(text), false) {
+			return nil, fmt.Errorf("the value %.60q doesn't fit the type %s", text, typ)
+		}
+	}
+	return array.MakeFromData(b.finish()), nil
+}
+
+func unescapeBlob(typ string, text []byte, _ bool) ([]byte, bool) {
+	return regexp.MustCompile(`\\x[[:xdigit:]]{2}`).ReplaceAllFunc(text, func(escape []byte) []byte {
+		value, _ := hex.DecodeString(string(escape[2:])) // the pattern has checked it
+		return value
+	}), typ == "BLOB"
+}

@@ -1,0 +1,227 @@
+package source
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/extensions"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// newMapping finds a table's columns among the fields of a file, except those whose values the log has.
+func newMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[string]*string) (_ *processor.Mapping, err error) {
+	m := &processor.Mapping{Columns: make([]processor.Match, len(columns)), NeedsOwnReader: confusesDuckDB(stored, "file_index", "file_row_number")}
+	for i, c := range columns {
+		at := -1
+		if _, inLog := values[c.GetName()]; !inLog {
+			at = findField(c, stored)
+		}
+		if m.Columns[i], err = match(c, stored, at); err != nil {
+			return nil, fmt.Errorf("in the column %q, %w", c.GetName(), err)
+		}
+	}
+	return m, nil
+}
+
+// confusesDuckDB reports whether one of some fields, at any depth, has no name of its own.
+func confusesDuckDB(fields []arrow.Field, taken ...string) bool {
+	seen := map[string]bool{"": true}
+	for _, name := range taken {
+		seen[name] = true
+	}
+	for _, f := range fields {
+		if _, children := partsOf(f.Type); seen[sqlname.Fold(f.Name)] || confusesDuckDB(children) {
+			return true
+		}
+		seen[sqlname.Fold(f.Name)] = true
+	}
+	return false
+}
+
+// findField returns the index of a column or a struct's member among its stored siblings; -1 if it is missing.
+// If both sides have IDs, names don't count: a new field may have the name of a dropped one.
+func findField(f *workpb.LakeField, stored []arrow.Field) int {
+	if f.GetId() != 0 && slices.ContainsFunc(stored, func(s arrow.Field) bool { return fieldID(s) > 0 }) {
+		return slices.IndexFunc(stored, func(s arrow.Field) bool { return fieldID(s) == int(f.GetId()) })
+	}
+	names := f.GetStored()
+	if len(names) == 0 {
+		names = []string{f.GetName()}
+	}
+	if at := slices.IndexFunc(stored, func(s arrow.Field) bool { return slices.Contains(names, s.Name) }); at >= 0 {
+		return at
+	}
+	return slices.IndexFunc(stored, func(s arrow.Field) bool {
+		return slices.ContainsFunc(names, func(name string) bool { return sqlname.Equal(name, s.Name) })
+	})
+}
+
+// fieldID returns a field's ID in its Parquet file; at most 0 if it has none.
+func fieldID(f arrow.Field) int {
+	text, _ := f.Metadata.GetValue("PARQUET:field_id")
+	id, _ := strconv.Atoi(text)
+	return id
+}
+
+// partsOf returns the kind and the fields of a nested type.
+func partsOf(t arrow.DataType) (kind string, fields []arrow.Field) {
+	switch t := t.(type) {
+	case *arrow.StructType:
+		return "STRUCT", t.Fields()
+	case *arrow.MapType:
+		return "MAP", []arrow.Field{t.KeyField(), t.ItemField()}
+	case *arrow.ListType:
+		return "LIST", []arrow.Field{t.ElemField()}
+	}
+	return "", nil
+}
+
+// match pairs a field with one of its stored siblings, and likewise its parts.
+func match(f *workpb.LakeField, siblings []arrow.Field, at int) (processor.Match, error) {
+	m := processor.Match{Name: f.GetName(), Type: lakeType(f), Index: -1}
+	if at < 0 || siblings[at].Type.ID() == arrow.NULL {
+		return m, nil
+	}
+	m.Index, m.StoredName, m.StoredType = at, siblings[at].Name, format.TypeName(siblings[at].Type)
+	kind, stored := partsOf(siblings[at].Type)
+	fits := kind == f.GetType() && (kind == "STRUCT" || len(stored) == len(f.GetChildren()))
+	if kind == "" {
+		fits = widens(siblings[at].Type, m.Type)
+	}
+	if !fits {
+		return m, fmt.Errorf("the file has the type %.200s where the table has %.200s", m.StoredType, m.Type)
+	}
+	m.Kind = kind
+	for i, child := range f.GetChildren() {
+		if kind == "STRUCT" {
+			i = findField(child, stored)
+		}
+		part, err := match(child, stored, i)
+		if err != nil {
+			return m, err
+		}
+		m.Children = append(m.Children, part)
+	}
+	return m, nil
+}
+
+// widens reports whether a file's values may be read in the table's type. A cast then keeps each value or
+// fails, except that a timestamp may lose its nanoseconds.
+func widens(from arrow.DataType, typ string) bool {
+	to := reader.TypeOf(typ)
+	switch name := format.TypeName(from); {
+	case name == typ:
+		return true
+	case arrow.IsInteger(from.ID()):
+		isShort := from.(arrow.FixedWidthDataType).BitWidth() <= 32
+		return arrow.IsInteger(to.ID()) || arrow.IsDecimal(to.ID()) || isShort && typ == "DOUBLE"
+	case from.ID() == arrow.DECIMAL128 && to.ID() == arrow.DECIMAL128:
+		return from.(arrow.DecimalType).GetScale() <= to.(arrow.DecimalType).GetScale()
+	case from.ID() == arrow.TIMESTAMP, from.ID() == arrow.DATE32:
+		return to.ID() == arrow.TIMESTAMP
+	case typ == "UUID":
+		return arrow.TypeEqual(from, extensions.NewUUIDType().StorageType())
+	case name == "BLOB", name == "VARCHAR", name == "JSON":
+		return typ == "BLOB" || typ == "VARCHAR"
+	default:
+		return name == "FLOAT" && typ == "DOUBLE"
+	}
+}
+
+// tableRecords converts records of a file to the columns of its table. It is the own reader's counterpart of the
+// projection that package sql gives to DuckDB.
+func tableRecords(ctx context.Context, file *processor.LakeFile, b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+	var stored []arrow.ArrayData
+	for _, column := range b.Columns() {
+		stored = append(stored, column.Data())
+	}
+	fields, columns := make([]arrow.Field, len(file.Mapping.Columns)), make([]arrow.Array, len(file.Mapping.Columns))
+	for i, m := range file.Mapping.Columns {
+		if text := file.Values[m.Name]; text != nil {
+			columns[i], err = reader.Repeat(*text, m.Type, int(b.NumRows()))
+		} else {
+			columns[i], err = mapped(ctx, m, stored, int(b.NumRows()))
+		}
+		if err != nil {
+			return nil, fmt.Errorf("in the column %q, %w", m.Name, err)
+		}
+		fields[i] = arrow.Field{Name: m.Name, Type: columns[i].DataType(), Nullable: true}
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, b.NumRows()), nil
+}
+
+// mapped returns a field's values in the table's type. Rows is the length of its stored siblings.
+func mapped(ctx context.Context, m processor.Match, siblings []arrow.ArrayData, rows int) (arrow.Array, error) {
+	to := reader.TypeOf(m.Type)
+	if m.IsMissing() {
+		return array.MakeArrayOfNull(memory.DefaultAllocator, to, rows), nil
+	}
+	own := siblings[m.Index]
+	if m.Kind == "" {
+		return widened(ctx, array.MakeFromData(own), m.Type)
+	}
+	parent := own
+	if m.Kind == "MAP" { // a list of entries
+		parent = own.Children()[0]
+	}
+	rows = parent.Offset() + parent.Len()
+	if m.Kind == "LIST" {
+		rows = own.Children()[0].Len()
+	}
+	children := make([]arrow.ArrayData, len(m.Children))
+	for i, child := range m.Children {
+		values, err := mapped(ctx, child, parent.Children(), rows)
+		if err != nil {
+			return nil, err
+		}
+		children[i] = values.Data()
+	}
+	with := func(d arrow.ArrayData, t arrow.DataType, children []arrow.ArrayData) arrow.ArrayData {
+		return array.NewData(t, d.Len(), d.Buffers(), children, d.NullN(), d.Offset())
+	}
+	if m.Kind == "MAP" {
+		children = []arrow.ArrayData{with(parent, to.(*arrow.MapType).Elem(), children)}
+	}
+	return array.MakeFromData(with(own, to, children)), nil
+}
+
+// widened casts values that are not nested.
+func widened(ctx context.Context, values arrow.Array, typ string) (arrow.Array, error) {
+	switch c := values.(type) {
+	case *array.FixedSizeBinary:
+		if typ == "UUID" {
+			values = array.NewExtensionArrayWithStorage(extensions.NewUUIDType(), c)
+		}
+	case *array.Timestamp:
+		if typ != "TIMESTAMP_NS" && hasNanoseconds(c) {
+			return nil, errNanoseconds
+		}
+	}
+	return format.Cast(ctx, values, reader.TypeOf(typ))
+}
+
+// Arrow's reader converts Spark's INT96 to nanoseconds. If these overflow, their last three digits are not 0.
+var errNanoseconds = errors.New("a timestamp has nanoseconds, or is outside the years 1678 to 2261: only SQL can read it")
+
+func hasNanoseconds(c *array.Timestamp) bool {
+	if c.DataType().(*arrow.TimestampType).Unit != arrow.Nanosecond {
+		return false
+	}
+	for i, t := range c.Values() {
+		if t%1000 != 0 && c.IsValid(i) {
+			return true
+		}
+	}
+	return false
+}

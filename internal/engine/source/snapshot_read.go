@@ -1,0 +1,294 @@
+package source
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math"
+	"sort"
+	"sync"
+
+	"github.com/RoaringBitmap/roaring/v2/roaring64"
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/arrow-go/v18/parquet/schema"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/internal/engine/excerpt"
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/lake/delta"
+	"github.com/millrace/millrace/internal/engine/lake/iceberg"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// The positions in a file of a Delta or Iceberg table count only the rows that are not deleted. So batches, counts
+// and bad records need no special case. Only the code that reads the file uses its own row numbers.
+
+// CountRows gives the fragments of OfSnapshot their number of records where the log lacks it. It reads Iceberg's
+// positional deletes, and the footers of files that have no statistics.
+func CountRows(ctx context.Context, fragments []*workpb.Fragment, o Options) error {
+	return o.ForEach(ctx, fragments, func(i int) (err error) {
+		f := fragments[i]
+		if f.GetLake() == nil || f.GetRecords() >= 0 {
+			return nil
+		}
+		if f.GetLake().GetRows() < 0 {
+			if _, f.Lake.Rows, err = o.lakeFooter(ctx, f, ""); err != nil {
+				return err
+			}
+		}
+		deleted, err := o.deletedRows(ctx, f)
+		if err == nil {
+			setRows(f, f.GetLake().GetRows()-int64(deleted.GetCardinality()))
+		}
+		return err
+	})
+}
+
+// lakeFooter returns the schema and the number of rows of a table's file.
+func (o Options) lakeFooter(ctx context.Context, f *workpb.Fragment, tableID string) (stored *schema.Schema, rows int64, err error) {
+	in, err := openChecked(ctx, f, o)
+	if err != nil {
+		return nil, 0, err
+	}
+	defer in.Close()
+	content := section(in, f.GetSizeBytes())
+	if o.isRemote(f) {
+		object, err := o.object(f, tableID)
+		if err != nil {
+			return nil, 0, err
+		}
+		footer, err := excerpt.ReadFooter(ctx, object)
+		if err != nil {
+			return nil, 0, err
+		}
+		empty := footer.Empty()
+		content = section(bytes.NewReader(empty), int64(len(empty)))
+		rows, _ = footer.Rows()
+	}
+	err = protect(new(false), func() error {
+		pf, _, err := openParquet(content)
+		if err == nil {
+			stored, rows = pf.MetaData().Schema, rows+pf.NumRows()
+		}
+		return err
+	})
+	if err != nil {
+		err = processor.Fatal("%s: can't be read as Parquet: %v", f.GetPath(), err)
+	}
+	return stored, rows, err
+}
+
+// maxRowsWithDeletes limits a file that has deleted rows. A query gets one bit for each of its rows.
+const maxRowsWithDeletes = math.MaxInt32
+
+// deletedRows reads the numbers of a file's deleted rows.
+func (o Options) deletedRows(ctx context.Context, f *workpb.Fragment) (*roaring64.Bitmap, error) {
+	all, rows := roaring64.New(), f.GetLake().GetRows()
+	for _, d := range f.GetLake().GetDeletes() {
+		read, kind := iceberg.Deleted, lake.DeletesKind(d.GetKind())
+		if kind == lake.DeltaVector {
+			read = delta.Deleted
+		}
+		some, err := read(ctx, lake.In(o.Roots), lake.Deletes{
+			Kind: kind, Path: d.GetPath(), Offset: d.GetOffset(), Length: d.GetLength(), Inline: d.GetInline(), Of: d.GetOf(), Count: d.GetCount(),
+		})
+		if err != nil {
+			return nil, cmp.Or(ctx.Err(), deletesFailed(ctx, f, d, err))
+		}
+		all.Or(some)
+	}
+	switch {
+	case all.IsEmpty():
+	case all.Maximum() >= uint64(rows):
+		return nil, damaged(f, "its row %d is deleted, but it has only %d rows", all.Maximum(), rows)
+	case rows > maxRowsWithDeletes:
+		return nil, processor.Fatal("%s: has deleted rows, and more than %d rows: rewrite the table into smaller files", f.GetPath(), maxRowsWithDeletes)
+	}
+	return all, nil
+}
+
+// deletesFailed returns the failure for deleted rows that can't be read.
+func deletesFailed(ctx context.Context, f *workpb.Fragment, d *workpb.LakeDeletes, err error) error {
+	own := &workpb.Fragment{Path: d.GetPath(), Name: d.GetPath()}
+	switch {
+	case RequestFailure(err) != nil:
+		return readFailed(ctx, own, err)
+	case isOutside(err), errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission):
+		return openError(own, err)
+	}
+	return processor.Fatal("%s: its deleted rows can't be read: %v", f.GetPath(), err)
+}
+
+// damaged returns the failure for a file that contradicts its table's log.
+func damaged(f *workpb.Fragment, format string, args ...any) error {
+	return processor.Fatal("%s: doesn't fit the table's log, so the table is damaged: %s", f.GetPath(), fmt.Sprintf(format, args...))
+}
+
+// lakeTable is the table whose files a Reader reads.
+type lakeTable struct {
+	*workpb.LakeSchema
+	digest func() [sha256.Size]byte
+}
+
+func newLakeTable(s *workpb.LakeSchema) lakeTable {
+	return lakeTable{s, sync.OnceValue(func() [sha256.Size]byte { return digestOf(s) })}
+}
+
+func digestOf(m proto.Message) [sha256.Size]byte {
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // it has come in a message
+	return sha256.Sum256(encoded)
+}
+
+// The batches of a file, and of a joined table, share what they have read of footers and deletes.
+var (
+	lakeFiles memo[*processor.LakeFile]
+	mappings  memo[*processor.Mapping]
+)
+
+// memo keeps values by the digests of a table and of something in it. It forgets all when it is full.
+type memo[V any] struct {
+	lock   sync.Mutex
+	values map[[2][sha256.Size]byte]V
+	bytes  int
+}
+
+// memoBytes limits each memo, and entryBytes is the estimated size of a small value.
+const memoBytes, entryBytes = 64 << 20, 1 << 10
+
+// get returns a known value, or else computes and keeps it.
+func (m *memo[V]) get(table, item [sha256.Size]byte, compute func() (_ V, bytes int, _ error)) (V, error) {
+	key := [2][sha256.Size]byte{table, item}
+	m.lock.Lock()
+	value, ok := m.values[key]
+	m.lock.Unlock()
+	if ok {
+		return value, nil
+	}
+	value, size, err := compute()
+	if err != nil {
+		return value, err
+	}
+	m.lock.Lock()
+	defer m.lock.Unlock()
+	if first, ok := m.values[key]; ok { // equal mappings must be one pointer
+		return first, nil
+	}
+	if m.values == nil || m.bytes > memoBytes {
+		m.values, m.bytes = map[[2][sha256.Size]byte]V{}, 0
+	}
+	m.values[key], m.bytes = value, m.bytes+entryBytes+size
+	return value, nil
+}
+
+// lakeFile reads the footer and the deleted rows of a table's file, and compares their counts with the log's.
+func (r *Reader) lakeFile(ctx context.Context, f *workpb.Fragment) (*processor.LakeFile, error) {
+	return lakeFiles.get(r.lake.digest(), digestOf(f), func() (*processor.LakeFile, int, error) {
+		stored, rows, err := r.options.lakeFooter(ctx, f, r.lake.GetTableId())
+		if err != nil {
+			return nil, 0, err
+		} else if rows != f.GetLake().GetRows() {
+			return nil, 0, damaged(f, "it has %d rows, and not %d", rows, f.GetLake().GetRows())
+		}
+		file := &processor.LakeFile{Values: map[string]*string{}}
+		if file.Deleted, err = r.options.deletedRows(ctx, f); err != nil {
+			return nil, 0, err
+		} else if n := int64(file.Deleted.GetCardinality()); n != rows-f.GetRecords() {
+			return nil, 0, damaged(f, "it has %d deleted rows, and not %d", n, rows-f.GetRecords())
+		}
+		fields, shape := r.lake.GetFields(), []byte(stored.String())
+		for _, v := range f.GetLake().GetValues() {
+			if int(v.GetColumn()) >= len(fields) {
+				return nil, 0, processor.Fatal("the plan is invalid: %s has a value for no column", f.GetPath())
+			}
+			file.Values[fields[v.GetColumn()].GetName()], shape = v.Text, fmt.Append(shape, " ", v.GetColumn())
+		}
+		file.Mapping, err = mappings.get(r.lake.digest(), sha256.Sum256(shape), func() (*processor.Mapping, int, error) {
+			m, err := newMapping(fields, arrowSchemaOf(stored).Fields(), file.Values)
+			return m, 4 * len(shape), err
+		})
+		if err != nil {
+			return nil, 0, processor.Fatal("%s: can't be read as a file of its table: %v", f.GetPath(), err)
+		}
+		return file, int(file.Deleted.GetSizeInBytes()), nil
+	})
+}
+
+// storedRows converts the positions [from, to) to the file's own row numbers.
+func storedRows(deleted *roaring64.Bitmap, from, to int64) (int64, int64) {
+	row := func(position int64) int64 { // the first row up to which position+1 rows remain
+		remain := func(skipped int) bool { return int(deleted.Rank(uint64(position)+uint64(skipped))) <= skipped }
+		return position + int64(sort.Search(int(deleted.GetCardinality()), remain))
+	}
+	if from >= to {
+		return 0, 0
+	}
+	return row(from), row(to-1) + 1
+}
+
+// resolve is Part.Resolve.
+func (r *Reader) resolve(ctx context.Context, p processor.Part, f *workpb.Fragment) (_ processor.Part, err error) {
+	if p.Lake, err = r.lakeFile(ctx, f); err != nil {
+		return p, err
+	}
+	if p.Resolve, p.Slice = nil, nil; p.Whole {
+		p.ToRow = f.GetLake().GetRows()
+	} else {
+		p.FromRow, p.ToRow = storedRows(p.Lake.Deleted, p.FromRow, p.ToRow)
+	}
+	return p, nil
+}
+
+// lakeRows is parquetRows for a table's file. The records have the table's columns, and no deleted rows.
+func (r *Reader) lakeRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+	file, err := r.lakeFile(ctx, s.GetSource())
+	if err != nil {
+		return err
+	}
+	from, to := storedRows(file.Deleted, s.GetFrom(), min(s.GetTo(), s.GetSource().GetRecords()))
+	position := s.GetFrom()
+	var invalid error
+	err = parquetRows(ctx, in, &workpb.Split{Source: s.GetSource(), From: from, To: to}, func(at int64, b arrow.RecordBatch) bool {
+		if b, invalid = remaining(b, at, max(from, at), min(to, at+b.NumRows()), file.Deleted); b == nil {
+			return invalid == nil
+		}
+		if b, invalid = tableRecords(ctx, file, b); invalid != nil {
+			return false
+		}
+		position += b.NumRows()
+		return yield(position-b.NumRows(), b)
+	})
+	return cmp.Or(err, invalid)
+}
+
+// remaining returns the rows [from, to) of a file that are not deleted; nil if there are none. They are in a
+// batch that begins at the row first.
+func remaining(b arrow.RecordBatch, first, from, to int64, deleted *roaring64.Bitmap) (_ arrow.RecordBatch, err error) {
+	runs, rows, next := make([][]arrow.Array, b.NumCols()), int64(0), deleted.Iterator()
+	for next.AdvanceIfNeeded(uint64(from)); from < to; {
+		end := to
+		if next.HasNext() {
+			end = min(to, int64(next.Next()))
+		}
+		for i, column := range b.Columns() {
+			runs[i] = append(runs[i], array.NewSlice(column, from-first, end-first))
+		}
+		rows, from = rows+end-from, end+1
+	}
+	if rows == 0 {
+		return nil, nil
+	}
+	columns := make([]arrow.Array, b.NumCols())
+	for i := range columns {
+		if columns[i], err = array.Concatenate(runs[i], memory.DefaultAllocator); err != nil {
+			return nil, err
+		}
+	}
+	return array.NewRecordBatch(b.Schema(), columns, rows), nil
+}

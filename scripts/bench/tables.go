@@ -1,0 +1,63 @@
+package main
+
+import (
+	_ "embed"
+	"errors"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"strings"
+)
+
+//go:embed tables.py
+var tablesScript string
+
+// tableQueries run over a table with 40 million rows in 16 partitions.
+var tableQueries = [][2]string{
+	{"group", "SELECT shop, count(*) AS n, sum(amount) AS total FROM input GROUP BY shop ORDER BY shop"},
+	{"filter", "SELECT day, sum(amount) AS total FROM input WHERE day >= 14 GROUP BY day ORDER BY day"},
+}
+
+// tables compares queries over Delta and Iceberg tables with the same queries over plain files, and with
+// DuckDB's extensions. Then it plans tables of many files.
+func (b *bench) tables() error {
+	rows, files := b.scaled(40_000_000), b.scaled(100_000)
+	folder := filepath.Join(b.folder, fmt.Sprintf("tables-%g", b.size)) // Iceberg's paths are absolute, so it can't be renamed
+	if _, err := measure(exec.Command("python3", "-c", tablesScript, "make", folder, fmt.Sprint(rows), fmt.Sprint(files))); err != nil {
+		return err
+	}
+	fmt.Println(comparisonHeader)
+	var failed error
+	for _, kind := range []string{"delta", "iceberg"} {
+		table := filepath.Join(folder, kind)
+		for _, q := range tableQueries {
+			run := func(input string) func(*bench, string) *exec.Cmd {
+				return func(b *bench, _ string) *exec.Cmd { return query{sql: q[1]}.millrace(b, input) }
+			}
+			extension := func(*bench, string) *exec.Cmd {
+				return exec.Command("python3", "-c", tablesScript, kind, strings.Replace(q[1], "FROM input", fmt.Sprintf("FROM %s_scan('%s')", kind, table), 1))
+			}
+			failed = errors.Join(failed, b.compare(comparison{kind, q[0], func(*bench) (string, error) { return folder, nil }, []contender{
+				{name: "Millrace", command: run(table)},
+				{name: "plain", wanted: 1 / 1.1, command: run(table + "-plain")},
+				{name: "DuckDB", wanted: 1, command: extension},
+			}}))
+		}
+		failed = errors.Join(failed, b.planMany(table+"-many", files))
+	}
+	return failed
+}
+
+// planMany measures a job whose plan has all files of a table, and which ends after its first batches.
+func (b *bench) planMany(table string, files int) error {
+	var runs []measured
+	for range b.runs {
+		run, err := measure(query{sql: "SELECT amount FROM input LIMIT 1"}.millrace(b, table))
+		if err != nil {
+			return err
+		}
+		runs = append(runs, run)
+	}
+	fmt.Printf("%s: the first row of %d files: %.2f s and %d MiB (wanted: 5 s)\n", filepath.Base(table), files, median(runs).Seconds(), runs[0].memory>>20)
+	return nil
+}

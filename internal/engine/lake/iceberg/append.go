@@ -162,8 +162,8 @@ func (m *metadata) spell(path string) string {
 func (a *appending) writeManifest(ctx context.Context, fill func(*ice.ManifestWriter) error) (ice.ManifestFile, error) {
 	var content bytes.Buffer
 	w, err := ice.NewManifestWriter(writtenFormat, &content, a.spec, a.schema, a.id)
-	if err != nil {
-		return nil, processor.Fatal("write a manifest for the partitions of %s: %v", a.name, err)
+	if err != nil { // the library gives all decimals one name in Avro
+		return nil, processor.Fatal("can't write the partitions of %s (%v): DECIMAL columns that it is partitioned by must all have one type", a.name, err)
 	}
 	if err := fill(w); err != nil {
 		return nil, err

@@ -27,6 +27,8 @@ var dialectHints = []struct{ failure, query, hint string }{
 		"for tumbling windows, write GROUP BY time_bucket(INTERVAL '1 minute', ts)"},
 	{unknownSyntax, `\bemit\s+(changes|final)\b`, "in place of EMIT, use --results changes or --results final"},
 	{unknownSyntax, `\bwatermark\s+for\b`, "a stream needs no CREATE TABLE: write FROM input, and set the watermark's delay with --late"},
+	{unknownSyntax, `\b(version|timestamp|system_version)\s+as\s+of\b`,
+		"for an older snapshot, write FROM 'orders' AT (VERSION => 3) or AT (TIMESTAMP => '2026-12-01 07:00')"},
 	{unknownSyntax, `\bfor\s+system_time\b`, "leave out FOR SYSTEM_TIME: a stream joins the current version of a table"},
 	{unknownSyntax, `\bproctime\s*\(`, "in place of PROCTIME(), use now(); a window needs a time in the records, such as kafka_time"},
 	{`(?i)at or near "(anti|semi)"`, `\bleft\s+(anti|semi)\b`, "leave out LEFT: write ANTI JOIN or SEMI JOIN"},

@@ -23,8 +23,8 @@ with their types. These appear at once. Then all records are read, for a summary
 of each column: NULLs, distinct values, minimum, maximum, mean and standard
 deviation. In a large input, the number of distinct values is an estimate.
 
-The input is files, folders, patterns, or - for standard input. As in millrace
-run, all files together are one table.`
+The input is files, folders, patterns, a Delta or Iceberg table, or - for
+standard input. As in millrace run, all files together are one table.`
 
 const describeExample = `  # Describe a file, or all files of a folder
   millrace describe orders.csv
@@ -98,7 +98,7 @@ func (a *app) describe(ctx context.Context, job *newJob, o *runOptions) error {
 func inputBytes(ctx context.Context, spec *pb.JobSpec, explained *workpb.ExplainJobResponse) (size int64, err error) {
 	files := explained.GetPlan().GetFragments()
 	if int64(len(files)) < explained.GetFragments() {
-		files, err = source.List(ctx, spec.GetSource(), source.Options{})
+		files, err = source.ListCurrent(ctx, spec.GetSource(), spec.GetTimeZone())
 	}
 	for _, file := range files {
 		size += file.GetSizeBytes()

@@ -92,7 +92,7 @@ func TestMistakesInTables(t *testing.T) {
 	needSQL(t)
 	w.wantHelp("--table NAME=job:k3x9a-7", "--sql", "FROM 'job:k3x9a-7'")
 	w.wantHelp("there is no table", "--sql", "FROM orders")
-	w.wantHelp("delta_scan is not supported", "--sql", "FROM delta_scan('t')")
+	w.wantHelp("iceberg_snapshots is not supported", "--sql", "FROM iceberg_snapshots('t')")
 	w.wantHelp("no input", "--sql", "FROM input, 'a.csv'")
 	w.wantHelp("no input", "--follow", "--sql", "FROM 'a.csv'")
 	w.wantHelp("hdfs:// is not supported", "--sql", "FROM 'hdfs://b/a.csv'")

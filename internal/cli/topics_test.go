@@ -262,7 +262,7 @@ func topicIncremental(w *topicWorld) {
 	args = w.args("run --incremental 'FROM input' -o new/")
 	w.follow(args, w.provoke(args, note.TopicsDiffer), 0, followed{})
 	w.provoke(args, note.NothingNew)
-	w.want(w.line("run --incremental 'FROM input' t.json -o new/"), 1, "", "between files and a topic")
+	w.want(w.line("run --incremental 'FROM input' t.json -o new/"), 1, "", "between files, a table and a topic")
 	w.wantNumbers("new", "1 2 3 4 6 7 8 9 10 11 12 13 14")
 }
 

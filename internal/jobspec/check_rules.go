@@ -124,8 +124,13 @@ func (c *checker) urls(spec *pb.JobSpec) {
 		return c.url(field, path)
 	}
 	for i, file := range spec.GetSource().GetFiles() {
-		if location.IsURL(file) && !check(fmt.Sprintf("source.files[%d]", i), file) {
+		if !location.IsURL(file) {
+			continue
+		}
+		if field := fmt.Sprintf("source.files[%d]", i); !location.IsCatalog(file) && !check(field, file) {
 			break
+		} else if err := location.CheckTable(file); err != nil {
+			c.add(field, "is "+quoted(location.Redacted(file)), err.Error())
 		}
 	}
 	check("source.folder", spec.GetSource().GetFolder())

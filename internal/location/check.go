@@ -67,6 +67,8 @@ func checkScheme(scheme string) error {
 	case lower == "kafka":
 		return errors.New("a topic can only be a job's input or output, and can't be joined: save it to a folder with a second job, " +
 			"as in millrace run --incremental 'FROM input' kafka://BROKER/TOPIC -o saved/, and join that folder")
+	case lower == "iceberg":
+		return errors.New("iceberg:// names a table in a catalog, which can be an input, a joined table or the output")
 	case lower == "file":
 		return errors.New("give the path without file://")
 	}

@@ -272,6 +272,12 @@ var (
 	InputsDiffer = row("inputs_differ", Error,
 		"earlier runs read $folder, but none of its known files are in this input: name the same input, or add $1 once to continue with this one",
 		keepInputs)
+	OtherTable = row("other_table", Error,
+		"$name is another table than earlier runs have read, or was created again: name the same table; add $1 once if all of its rows "+
+			"are new; or run once with $2"+rebuilds, keepInputs, deleting(option("overwrite", "true")))
+	NotOnlyAppended = row("not_only_appended", Error,
+		"$problem: to read the whole table as it is now, choose another $1, or run once with $2"+rebuilds,
+		otherOutput, deleting(option("overwrite", "true")))
 	DirMoved = row("dir_moved", Error,
 		"{dir} started from $old in earlier runs, and would start from $folder now: name the same input, and quote patterns; or choose "+
 			"another $1; or use $2, which deletes the earlier output", otherFolder, deleting(overwriteFiles))

@@ -59,16 +59,22 @@ func fingerprintWith(spec *pb.JobSpec, files []*workpb.Fragment) fingerprint {
 // inputFiles lists the files of a job's input and tables. It ignores errors, which the job reports.
 func inputFiles(ctx context.Context, spec *pb.JobSpec) (files []*workpb.Fragment) {
 	if len(spec.GetSource().GetFiles()) > 0 {
-		files, _ = source.List(ctx, spec.GetSource(), source.Options{Uncommitted: true})
+		files = filesIn(ctx, spec.GetSource(), spec.GetTimeZone())
 	}
-	return append(files, tableFiles(ctx, catalog.Tables(ctx, spec))...)
+	for _, table := range catalog.Tables(ctx, spec) {
+		files = append(files, filesIn(ctx, table.GetSource(), spec.GetTimeZone())...)
+	}
+	return files
 }
 
-func tableFiles(ctx context.Context, tables []*workpb.Table) (files []*workpb.Fragment) {
-	for _, table := range tables {
-		more, _ := source.List(ctx, table.GetSource(), source.Options{Uncommitted: true})
-		files = append(files, more...)
+// filesIn lists a source. A Delta or Iceberg table counts as one file that is named after its snapshot.
+func filesIn(ctx context.Context, src *pb.Source, zone string) []*workpb.Fragment {
+	if l, err := source.FindLake(ctx, src, source.Options{}); l != nil && err == nil {
+		if s, err := l.Chosen(ctx, zone); err == nil {
+			return []*workpb.Fragment{{Path: fmt.Sprint(s.ID, " ", s.Version)}}
+		}
 	}
+	files, _ := source.List(ctx, src, source.Options{Uncommitted: true})
 	return files
 }
 

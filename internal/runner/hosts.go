@@ -59,6 +59,7 @@ func inputScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Scope)
 	limits.Exceeded = nil // the planner has parsed the same queries
 	for _, t := range append(catalog.Tables(duckdb.WithLimits(ctx, limits), spec), &workpb.Table{Source: spec.GetSource()}) {
 		if scope, err := source.ScopeOf(t.GetSource()); err == nil { // otherwise planning has failed
+			_ = scope.AddLake(ctx, source.Options{}) // a host reports the files that it lacks
 			scopes = append(scopes, scope)
 		}
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/protocol"
@@ -161,10 +162,7 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 	listing := source.Options{Note: r.notice}
 	if local := withoutURLs(spec.GetSource()); len(local.GetFiles()) > 0 {
 		inputs, err := source.List(ctx, local, listing)
-		if err == nil {
-			err = lakeProblem(local, inputs)
-		}
-		if err != nil {
+		if err = cmp.Or(lakeProblem(ctx, local, inputs), err); err != nil {
 			return nil, invalid("%v", err)
 		}
 		for _, f := range inputs {
@@ -228,7 +226,7 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 		if errors.Is(err, source.ErrUnfinished) {
 			return invalid("the table %s: %v", table.GetName(), err)
 		}
-		if err := lakeProblem(table.GetSource(), files); err != nil {
+		if err := lakeProblem(ctx, withoutURLs(table.GetSource()), files); err != nil {
 			return invalid("the table %s: %v", table.GetName(), err)
 		}
 		for _, f := range files {
@@ -242,7 +240,10 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 
 // lakeProblem checks that no Parquet file belongs to a Delta, Hudi or Iceberg table. The workers can't
 // check that, because they get only the files.
-func lakeProblem(src *pb.Source, files []*workpb.Fragment) error {
+func lakeProblem(ctx context.Context, src *pb.Source, files []*workpb.Fragment) error {
+	if l, _ := source.FindLake(ctx, src, source.Options{}); l != nil {
+		return fmt.Errorf("%s: is %s, which --upload can't send: put it in a bucket or in the workers' data roots", l.Name, formats.Of(l.Format).Title)
+	}
 	parquet := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
 		return cmp.Or(src.GetFormat(), source.FormatCalled(f.GetPath())) != pb.Format_FORMAT_PARQUET
 	})

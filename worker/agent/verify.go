@@ -26,8 +26,8 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 		if uploaded && !source.IsObject(split.GetSource()) { // its path is looked up among the uploads, and never opened
 			continue
 		}
-		if path := split.GetSource().GetPath(); path != "" && !scope.Contains(path) {
-			return planner.Forged("it reads %s, which is not in the job's source", path)
+		if err := planner.VerifyFragment(ctx, split.GetSource(), scope, "the job's source", planner.Deps{Roots: a.config.Roots, Network: a.config.Network}); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -59,7 +59,8 @@ func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*sou
 			return v.scope, nil
 		}
 	}
-	if err := planner.Verify(ctx, job, planner.Deps{Roots: a.config.Roots, Queries: a.engine.Planner, Uploads: a.runner.Uploads.Of(ctx, job)}); err != nil {
+	deps := planner.Deps{Roots: a.config.Roots, Network: a.config.Network, Queries: a.engine.Planner, Uploads: a.runner.Uploads.Of(ctx, job)}
+	if err := planner.Verify(ctx, job, deps); err != nil {
 		return nil, err
 	}
 	scanned, _ := protocol.Scanned(job)

@@ -18,6 +18,8 @@ type Input struct {
 	// Bytes is the size of the files as they are stored.
 	Bytes  int64  `json:"bytes"`
 	Format string `json:"format"`
+	// Version is the version of a Delta table, or the snapshot ID of an Iceberg table. It is nil for other formats.
+	Version *int64 `json:"version,omitempty,string"`
 	// Compression lists the compressions of the first files. It is empty if they aren't compressed.
 	Compression []string `json:"compression"`
 	// CSV is nil for other formats.
@@ -77,6 +79,12 @@ func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 	for _, f := range plan.GetFragments() {
 		if name := jobspec.ShortName(f.GetCompression()); jobspec.Compresses(f.GetCompression()) && !slices.Contains(in.Compression, name) {
 			in.Compression = append(in.Compression, name)
+		}
+	}
+	for _, s := range plan.GetSnapshots() {
+		in.Format, in.Version = jobspec.ShortName(s.GetFormat()), new(s.GetVersion())
+		if plan.GetFragments()[0].GetPath() == "" {
+			in.Files = 0
 		}
 	}
 	if plan.GetFormat() == pb.Format_FORMAT_CSV {

@@ -26,7 +26,8 @@ func IsQuery(arg string) bool {
 	if !strings.ContainsAny(arg, " \t\n'(") || location.IsURL(arg) {
 		return false
 	}
-	if _, err := os.Lstat(arg); err == nil {
+	table, _ := location.CutChoices(arg) // a timestamp may have a space
+	if _, err := os.Lstat(table); err == nil {
 		return false
 	}
 	return !IsJobFile(arg) && !isQueryFile(arg) || queryWord.MatchString(arg)

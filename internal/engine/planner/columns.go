@@ -59,7 +59,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 // uniteShapes finds DuckDB's types for the columns of files with a schema.
 func (p *planner) uniteShapes(ctx context.Context) error {
 	err := p.openSQL(ctx)
-	if err != nil {
+	if err != nil || p.lake != nil { // a table's log has its columns
 		return err
 	}
 	var tables [][]*workpb.Column

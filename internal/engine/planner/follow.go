@@ -47,7 +47,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return p.followSchemas(ctx)
 	}
 	of := p.spec.GetSource()
-	if err := checkNewline(of); err != nil {
+	if err := cmp.Or(checkNewline(of), p.refuseFollowedLake(ctx)); err != nil {
 		return err
 	}
 	if err := p.continueStream(ctx); err != nil {

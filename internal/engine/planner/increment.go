@@ -76,6 +76,14 @@ func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (fou
 	for _, t := range tables {
 		options := p.source
 		options.Uploads = p.deps.Uploads.Table(t)
+		if l, err := p.lakes.find(ctx, t.GetSource(), options); err != nil {
+			return nil, err
+		} else if l != nil {
+			if len(l.Choices) == 0 || len(tables) == 1 { // one version doesn't grow
+				t.Files, found = &workpb.Plan{}, append(found, t)
+			}
+			continue
+		}
 		listing, err := p.listGrowing(ctx, t.GetSource(), options)
 		if err != nil {
 			return nil, ofTable(t, err)

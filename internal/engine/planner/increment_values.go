@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -41,7 +42,10 @@ func (p *planner) knowsByValue() bool {
 
 // readInput is readSource for a job that may know its records by value.
 func (p *planner) readInput(ctx context.Context) error {
+	l, err := p.lakes.find(ctx, p.spec.GetSource(), p.source)
 	switch byValue := p.knowsByValue(); {
+	case err != nil:
+		return err
 	case !p.spec.GetIncremental():
 	case byValue && len(p.bookmark.Objects(filesPart)) > 0:
 		return refusal(note.ValuesDiffer.New("old", "its files", "now", "its values"))
@@ -49,8 +53,8 @@ func (p *planner) readInput(ctx context.Context) error {
 		return p.readValues(ctx)
 	case len(p.bookmark.Objects(bookmark.Values)) > 0:
 		return refusal(note.ValuesDiffer.New("old", "its values", "now", "its files"))
-	case p.changesKindOfInput() && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP):
-		return processor.Fatal("the input has changed between files and a topic since the earlier runs: name the same input, " +
+	case p.changesKindOfInput(l != nil) && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP):
+		return processor.Fatal("the input has changed between files, a table and a topic since the earlier runs: name the same input, " +
 			"or add --if-changed keep once if all records of this one are new")
 	case len(p.spec.GetSource().GetLists()) > 0:
 		return processor.Fatal("with --incremental, only the first stage can read the lists, and it must be a program: make a job for each program, or put the values in a file")
@@ -58,13 +62,17 @@ func (p *planner) readInput(ctx context.Context) error {
 	return p.readSource(ctx)
 }
 
-// changesKindOfInput reports whether the job is the first to read files after a topic, or the reverse.
-func (p *planner) changesKindOfInput() bool {
-	own, other := filesPart, offsetsPart
+// changesKindOfInput reports whether the job is the first of its bookmark to read files, a table or a topic, but
+// not the first of all.
+func (p *planner) changesKindOfInput(isLake bool) bool {
+	own := filesPart
 	if p.spec.GetSource().GetKafka() != nil {
-		own, other = other, own
+		own = offsetsPart
+	} else if isLake {
+		own = snapshotPart
 	}
-	return len(p.bookmark.Objects(own)) == 0 && len(p.bookmark.Objects(other)) > 0
+	has := func(part string) bool { return len(p.bookmark.Objects(part)) > 0 }
+	return !has(own) && slices.ContainsFunc([]string{filesPart, offsetsPart, snapshotPart}, has)
 }
 
 // readValues makes the new values the plan's source.
@@ -86,6 +94,7 @@ func (p *planner) readValues(ctx context.Context) (err error) {
 	}
 	p.plan.Format, p.plan.Columns, p.plan.Fragments = p.sniffed.Format, p.columns, source.InlineFragment(int64(len(own.GetValues())))
 	p.plan.Csv, p.plan.Headers, p.plan.AssumedHeader, p.plan.Documents, p.plan.Mixed = nil, nil, nil, false, false
+	p.plan.LakeSchema, p.lake = nil, nil
 	return nil
 }
 
@@ -123,11 +132,11 @@ func valuesOf(columns []string) string {
 	return fmt.Sprintf("the values of {%.300s}", strings.Join(columns, "}, {"))
 }
 
-// readValueSource lists and sniffs the whole source. The result is nil for lists.
+// readValueSource lists and sniffs the whole source. The result is nil for lists and for a table.
 func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 	src := p.spec.GetSource()
-	if len(src.GetLists()) > 0 {
-		return nil, p.readSource(ctx)
+	if l, _ := p.lakes.find(ctx, src, p.source); l != nil || len(src.GetLists()) > 0 { // readInput has seen the error
+		return nil, cmp.Or(p.readSource(ctx), p.countLakeRows(ctx))
 	}
 	listing, err := p.listGrowing(ctx, src, p.source)
 	if err == nil {

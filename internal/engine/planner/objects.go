@@ -127,6 +127,7 @@ func (p *planner) holdsBack() bool { return len(p.heldBack) > 0 || len(p.holding
 func (p *planner) withMoreObjects() *planner {
 	again := newPlanner(p.job, p.deps)
 	again.opensTables, again.opensAll = true, len(p.holdingTables()) == 0
+	again.lakes.pinned = slices.Concat(p.plan.GetSnapshots(), p.lakes.pinned)
 	again.now, again.planOnly, again.measured, again.finished = p.now, p.planOnly, p.measured, p.finished
 	return again
 }

@@ -107,7 +107,7 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		source:    source.Options{Roots: deps.Roots, Network: deps.Network, Uploads: deps.Uploads, Threads: deps.Threads},
 		described: map[*workpb.Table]*planner{}, listings: map[*workpb.Table]*workpb.ListedTable{},
 	}
-	p.source.Note = p.addNote
+	p.source.Note, p.lakes = p.addNote, newLakes(p.plan, p.before)
 	p.useOutputOf(job)
 	return p
 }
@@ -187,6 +187,9 @@ type planner struct {
 	held    *source.Held    // the files that the job adds to; nil if there are none
 	queries *sql.Planner    // nil before the first query
 	tables  []*workpb.Table // that the job reads; openSQL finds their columns
+
+	lakes *lakes     // of the whole job
+	lake  *lakeFiles // nil unless the source is a Delta or Iceberg table
 
 	replacesOutput bool // see wouldReplace
 
@@ -385,6 +388,11 @@ func (p *planner) reader() *source.Reader {
 func (p *planner) readSource(ctx context.Context) (err error) {
 	if p.spec.GetSource().GetKafka() != nil {
 		return p.readTopics(ctx)
+	}
+	if l, err := p.lakes.find(ctx, p.spec.GetSource(), p.source); err != nil {
+		return err
+	} else if l != nil {
+		return p.readLake(ctx, l)
 	}
 	fragments := p.plan.GetFragments()
 	if p.increment != nil && len(p.spec.GetSource().GetFiles()) > 0 {

@@ -54,6 +54,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err := b.findReads(ctx, s.GetSql()); err != nil {
 		return err
 	}
+	b.skipLakeFiles(ctx, s.GetSql(), d)
 	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch && b.graph.source.readers == 1 { // otherwise each file has an answer or another reader
 		if err := b.leaveOut(ctx, d); err != nil {
 			return err

@@ -47,6 +47,9 @@ func scansInput(stage *workpb.StagePlan) bool {
 // placeScans appends the fragments of the scanned tables to the plan's, and tells each scanning stage
 // where its fragments are. The source's fragments can't change after it.
 func (b *builder) placeScans(ctx context.Context) error {
+	if err := b.countLakeRows(ctx); err != nil {
+		return err
+	}
 	if i := slices.IndexFunc(b.stages, scansInput); i >= 0 {
 		if err := b.measureCalls(ctx); err != nil {
 			return err

@@ -87,6 +87,11 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 		}
 		options := p.source
 		options.Uploads = p.deps.Uploads.Table(t)
+		if err := p.listLakeTable(ctx, t, options); err != nil {
+			return err // it names the table
+		} else if t.GetFiles() != nil {
+			continue
+		}
 		fragments, err := source.List(ctx, t.GetSource(), options)
 		if problem, ok := errors.AsType[*source.Problem](err); ok && problem.Kind == source.NoMatch && p.spec.GetStages()[0].GetCommand() != "" {
 			return reword(ofTable(t, err), func(message string) string { return message + "\nIf a stage writes them: " + ownFilesAdvice })
@@ -165,9 +170,9 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 		return nil
 	}
 	files := &planner{
-		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries,
+		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries, lakes: p.lakes,
 		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes,
-		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(n *pb.Note) {
+		source: source.Options{Roots: p.deps.Roots, Network: p.deps.Network, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(n *pb.Note) {
 			p.addNote(note.OfTable(n, t.GetName()))
 		}},
 	}
@@ -188,6 +193,9 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 		return err
 	}
 	t.Columns = files.columns
+	if p.spec.GetFollow() != nil { // placeScans does this for other jobs
+		return files.countLakeRows(ctx)
+	}
 	return nil
 }
 
@@ -201,6 +209,9 @@ func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Sourc
 	}
 	first := fragments[max(slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
 	shown := source.FormatCalled(first.GetPath())
+	if first.GetLake() != nil {
+		shown = pb.Format_FORMAT_PARQUET
+	}
 	if formats.Of(shown).HasColumns() && src.GetFormat() == p.defaults.GetFormat() {
 		src.Format = own.GetFormat()
 	}

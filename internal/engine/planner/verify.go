@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -26,7 +27,7 @@ import (
 // Verify checks a stage that another worker has planned against the job's spec, which
 // comes from the client. A plan that passes can still compute a wrong result, but it runs
 // only the spec's programs and functions, and only queries that a client could submit.
-// Verify uses the Roots, Queries and Uploads of deps.
+// Verify uses the Roots, Network, Queries and Uploads of deps.
 func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	planned := &workpb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
 	if len(job.GetPlan().GetStages()) > 0 { // a stage that replans sees the others, and each is verified when it runs
@@ -46,7 +47,7 @@ func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 			return nil
 		}
 		if t, ok := m.Interface().(*workpb.Table); ok {
-			return verifyTable(t, job.GetSpec(), tables, deps)
+			return verifyTable(ctx, t, job.GetSpec(), tables, deps)
 		}
 		return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
 	})
@@ -202,7 +203,7 @@ func asksForCommand(spec *pb.JobSpec, s *pb.Stage, p *workpb.CommandStep) bool {
 }
 
 // verifyTable checks that a table is one of the job's, and has only its own files.
-func verifyTable(t *workpb.Table, spec *pb.JobSpec, tables func() ([]*workpb.Table, error), deps Deps) error {
+func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables func() ([]*workpb.Table, error), deps Deps) error {
 	onlyOutputs := t.GetSource() == nil && t.GetFiles() == nil && t.GetOfStages()
 	if onlyOutputs || proto.Equal(t, noTable()) {
 		return nil
@@ -225,11 +226,33 @@ func verifyTable(t *workpb.Table, spec *pb.JobSpec, tables func() ([]*workpb.Tab
 		if uploaded && !source.IsObject(f) { // its path is looked up among the uploads, and never opened
 			continue
 		}
-		if err == nil && !scope.Contains(f.GetPath()) {
-			err = Forged("it reads %s, which is not in the table %q", f.GetPath(), t.GetName())
+		if err == nil {
+			err = VerifyFragment(ctx, f, scope, fmt.Sprintf("the table %q", t.GetName()), deps)
 		}
 	}
 	return err
+}
+
+// VerifyFragment checks that a fragment's file, and those that list its deleted rows, are in the scope of its source.
+func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.Scope, sourceName string, deps Deps) error {
+	paths := []string{f.GetPath()}
+	for _, d := range f.GetLake().GetDeletes() {
+		paths = append(paths, d.GetPath())
+	}
+	for _, path := range paths {
+		if path == "" || scope.Contains(path) {
+			continue
+		}
+		if f.GetLake() != nil {
+			if err := scope.AddLake(ctx, source.Options{Roots: deps.Roots, Network: deps.Network}); err != nil {
+				return failure(err)
+			}
+		}
+		if !scope.Contains(path) {
+			return Forged("it reads %s, which is not in %s", path, sourceName)
+		}
+	}
+	return nil
 }
 
 func verifyQuery(ctx context.Context, step *workpb.SqlStep, deps Deps) error {

@@ -23,16 +23,16 @@ import (
 // the table. Its other files hold rows that were deleted, replaced or never committed.
 type lakeFormat struct {
 	name   string
-	log    string // a folder in the table's folder
-	entry  string // a pattern for a file in that folder, if the folder's name is no proof
-	data   string // the folder of the Parquet files, if they have their own
-	reader string
+	log    string    // a folder in the table's folder
+	entry  string    // a pattern for a file in that folder, if the folder's name is no proof
+	data   string    // the folder of the Parquet files, if they have their own
+	format pb.Format // unspecified if Millrace can't read such a table
 }
 
 var lakeFormats = []lakeFormat{
-	{name: "a Delta table", log: "_delta_log", reader: "DuckDB's delta_scan"},
-	{name: "a Hudi table", log: ".hoodie", reader: "Spark"},
-	{name: "an Iceberg table", log: "metadata", data: "data", entry: `^v?[0-9].*\.metadata\.json`, reader: "DuckDB's iceberg_scan"},
+	{name: "a Delta table", log: "_delta_log", format: pb.Format_FORMAT_DELTA},
+	{name: "a Hudi table", log: ".hoodie"},
+	{name: "an Iceberg table", log: "metadata", data: "data", entry: `^v?[0-9].*\.metadata\.json`, format: pb.Format_FORMAT_ICEBERG},
 }
 
 // managedFormats are the folders that no job may write into. The reader can take the files of the later ones.
@@ -64,16 +64,25 @@ func CheckUnmanaged(ctx context.Context, in *roots.Roots, folder string) error {
 
 // refuseOutput fails if a folder is a table of the format. A folder outside the roots is not looked at.
 func (l lakeFormat) refuseOutput(ctx context.Context, in *roots.Roots, folder string) error {
-	if !location.IsURL(folder) {
-		if !l.isIn(folder, in) {
-			return nil
-		}
-	} else if b, _, refused := in.Bucket(location.Join(folder, l.log)); refused != nil {
-		return nil
-	} else if err := l.checkIn(ctx, b, folder); !errors.As(err, new(*Problem)) {
+	if isTable, err := l.holds(ctx, in, folder); !isTable {
 		return err
 	}
 	return managed(folder, l.name)
+}
+
+// holds is isIn for a folder that may be in a bucket.
+func (l lakeFormat) holds(ctx context.Context, in *roots.Roots, folder string) (bool, error) {
+	if !location.IsURL(folder) {
+		return l.isIn(folder, in), nil
+	}
+	b, _, refused := in.Bucket(location.Join(folder, l.log))
+	if refused != nil {
+		return false, nil
+	}
+	if err := l.checkIn(ctx, b, folder); !errors.As(err, new(*Problem)) {
+		return false, err
+	}
+	return true, nil
 }
 
 func managed(folder, table string) error {
@@ -111,7 +120,11 @@ func LakeProblem(src *pb.Source, parquet []*workpb.Fragment, in *roots.Roots) er
 }
 
 func (l lakeFormat) problem(folder string) error {
-	return Problemf("%s: is %s, whose files also hold deleted and replaced rows: export it to Parquet first, for example with %s", folder, l.name, l.reader)
+	advice := "name its folder alone, and choose rows with WHERE"
+	if l.format == pb.Format_FORMAT_UNSPECIFIED {
+		advice = "export it to Parquet first, for example with Spark"
+	}
+	return Problemf("%s: is %s, whose files also hold deleted and replaced rows: %s", folder, l.name, advice)
 }
 
 // foldersAbove returns the folders that may be a file's table, unless they were seen before.

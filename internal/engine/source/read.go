@@ -53,6 +53,9 @@ func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 
 // Input returns the input of a step that reads the splits.
 func (r *Reader) Input(splits []*workpb.Split) processor.Input {
+	if len(splits) == 1 && isNoLakeFile(splits[0].GetSource()) {
+		splits = nil
+	}
 	in := r.input
 	in.Format, in.Files = StepFormat(in.Format), in.Format == pb.Format_FORMAT_FILES
 	in.Parts, in.Folder = r.Parts(splits), r.options.Uploads.Folder()

@@ -1,13 +1,16 @@
 package source
 
 import (
+	"context"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/bmatcuk/doublestar/v4"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/location"
 )
 
@@ -19,11 +22,14 @@ type Scope struct {
 	keys     map[string][]keyPattern // by the URL of their bucket
 
 	withHidden bool // as in walker
+
+	source *pb.Source
+	lake   atomic.Pointer[string] // the folder of the source's table; nil before AddLake
 }
 
 // ScopeOf returns the scope of a source.
 func ScopeOf(src *pb.Source) (*Scope, error) {
-	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}, withHidden: src.GetHidden()}
+	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}, withHidden: src.GetHidden(), source: src}
 	for _, entry := range src.GetFiles() {
 		if location.IsURL(entry) {
 			s.addURL(location.Of(entry))
@@ -52,6 +58,23 @@ func ScopeOf(src *pb.Source) (*Scope, error) {
 	return s, nil
 }
 
+// AddLake adds all files in the folder of the source's Delta or Iceberg table, if it has one. Only the table or its
+// catalog knows that folder, so the first call reads from them.
+func (s *Scope) AddLake(ctx context.Context, o Options) error {
+	if s.lake.Load() != nil {
+		return nil
+	}
+	l, err := FindLake(ctx, s.source, o)
+	if l == nil || err != nil {
+		return err
+	}
+	snapshot, err := l.Snapshot(ctx, lake.At{})
+	if err == nil {
+		s.lake.Store(&snapshot.Folder)
+	}
+	return err
+}
+
 func (s *Scope) addURL(l location.Location) {
 	if s.paths[l.String()] = true; l.IsWeb() {
 		return
@@ -65,6 +88,10 @@ func (s *Scope) addURL(l location.Location) {
 // Contains reports whether the source names a file, or a folder above it. As in List,
 // a folder does not include its hidden files.
 func (s *Scope) Contains(path string) bool {
+	if folder := s.lake.Load(); folder != nil {
+		found, err := lake.Within(*folder, path)
+		return err == nil && found == path
+	}
 	if l := location.Of(path); l.Scheme != "" {
 		return s.paths[path] || slices.ContainsFunc(s.keys[l.WithKey("")], func(p keyPattern) bool {
 			p.withHidden = s.withHidden

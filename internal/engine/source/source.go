@@ -93,7 +93,8 @@ func Below(src *pb.Source, entry string) string {
 // Served returns an error if an entry of a source is outside the data roots. It opens nothing.
 func Served(src *pb.Source, in *roots.Roots) error {
 	for _, entry := range src.GetFiles() {
-		if err := in.Check(Below(src, entry)); err != nil {
+		entry, _ = location.CutChoices(entry)
+		if err := in.Check(Below(src, entry)); err != nil && !location.IsCatalog(entry) { // its files are checked when they are opened
 			return err
 		}
 	}

@@ -41,6 +41,8 @@ __all__ = [
     "read",
     "read_binary_files",
     "read_csv",
+    "read_delta",
+    "read_iceberg",
     "read_images",
     "read_json",
     "read_parquet",
@@ -60,6 +62,8 @@ from_numpy = _local.from_numpy
 read_parquet = _local.read_parquet
 read_csv = _local.read_csv
 read_json = _local.read_json
+read_delta = read_deltalake = scan_delta = _local.read_delta
+read_iceberg = scan_iceberg = _local.read_iceberg
 read_text = _local.read_text
 read_binary_files = _local.read_binary_files
 read_images = _local.read_images

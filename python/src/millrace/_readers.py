@@ -6,8 +6,11 @@ Workers lack this module. So the functions that they run are nested, and are pic
 from __future__ import annotations
 
 import operator
+import os
 from collections.abc import Callable, Iterable, Mapping
+from datetime import date, datetime
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote, urlsplit
 
 from ._aliases import also
 from ._dataset import Dataset
@@ -48,6 +51,17 @@ def _reader_of(format: str) -> Callable[..., Dataset]:
     return _reader(method)
 
 
+def _snapshot_of(table: Any, version: int | str | datetime | None) -> str:
+    """Returns the name of a table's version. Other libraries give local paths as URLs."""
+    path = os.fspath(table)
+    if path.startswith("file:"):
+        path = unquote(urlsplit(path).path)
+    if version is None:
+        return str(path)
+    is_time = isinstance(version, date) or isinstance(version, str) and not version.isdigit()
+    return f"{path}{'&' if '?' in path else '?'}{'timestamp' if is_time else 'version'}={version}"
+
+
 class Readers:
     """The part of Client that makes Datasets."""
 
@@ -86,6 +100,44 @@ class Readers:
     read_parquet = _reader_of("parquet")
     read_csv = _reader_of("csv")
     read_json = _reader_of("json")
+
+    @also(path="source", table="source")
+    def read_delta(
+        self,
+        source: Any,
+        *,
+        version: int | str | datetime | None = None,
+        columns: Names | None = None,
+        **options: Any,
+    ) -> Dataset:
+        """Returns the rows of a Delta table.
+
+        Args:
+            source: The table's folder or URL, or a `deltalake.DeltaTable`.
+            version: An older version, by its number or by a time.
+            columns: Selects columns.
+            **options: The job's options.
+        """
+        if hasattr(source, "table_uri"):
+            source, version = source.table_uri, source.version() if version is None else version
+        data = self.read(_snapshot_of(source, version), format="delta", **options)
+        return data.select(columns) if columns else data
+
+    @also(table="source", table_identifier="source", selected_fields="columns")
+    def read_iceberg(
+        self, source: Any, *, snapshot_id: int | None = None, columns: Names | None = None, **options: Any
+    ) -> Dataset:
+        """Returns the rows of an Iceberg table.
+
+        Args:
+            source: `iceberg://HOST/NAMESPACE/TABLE`, a metadata file, a folder, or a table of pyiceberg.
+            snapshot_id: An older snapshot.
+            columns: Selects columns.
+            **options: The job's options.
+        """
+        source = getattr(source, "metadata_location", source)
+        data = self.read(_snapshot_of(source, snapshot_id), format="iceberg", **options)
+        return data.select(columns) if columns else data
 
     @_reader
     def read_text(
@@ -162,3 +214,5 @@ class Readers:
 
     from_pandas = from_arrow = from_pydict = read
     from_pylist = from_items
+    read_deltalake = scan_delta = read_delta
+    scan_iceberg = read_iceberg

@@ -93,8 +93,7 @@ func (l *listing) appended(ctx context.Context, after, last int64, yield func(*l
 	for id, steps := last, 0; id != after; steps++ {
 		s := l.byID[id]
 		if isCycle := steps == len(l.byID); s == nil || s.Parent == nil || isCycle {
-			return processor.Fatal("the Iceberg table %s no longer has all snapshots since %d, because they have expired or it was rolled back: "+
-				"process it again from the start, with a new bookmark and an empty output", l.name, after)
+			return processor.Fatal("the Iceberg table %s no longer has all snapshots since %d, because they have expired or it was rolled back", l.name, after)
 		}
 		if s.Summary["operation"] != "replace" { // a compaction
 			chain = append(chain, s)
@@ -108,8 +107,7 @@ func (l *listing) appended(ctx context.Context, after, last int64, yield func(*l
 // addedBy returns the files that a snapshot has added, and refuses a snapshot that removes rows. The operation's
 // name doesn't tell: an overwrite of a new partition, or a merge that only inserts, removes none.
 func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File, err error) {
-	changesRows := processor.Fatal("the snapshot %d of the Iceberg table %s updates or deletes rows, and --incremental reads only appended rows: "+
-		"run without --incremental, or process the table again from the start, with a new bookmark and an empty output", s.ID, l.name)
+	changesRows := processor.Fatal("the snapshot %d of the Iceberg table %s updates or deletes rows, and --incremental reads only appended rows", s.ID, l.name)
 	if slices.ContainsFunc([]string{"deleted-data-files", "deleted-records", "added-delete-files"}, s.counts) {
 		return nil, changesRows
 	}

@@ -122,10 +122,10 @@ func (c *Catalog) resolve(ctx context.Context, sql *string) error {
 	}
 	tables := map[*script.Ref]string{}
 	for _, r := range q.Refs {
-		if !r.Call && c.knows(r.Name) {
+		if !r.Call && !r.At && c.knows(r.Name) {
 			continue
 		}
-		read, err := readerOf(q, r)
+		read, err := c.readerOf(q, r)
 		if err != nil {
 			return err
 		}

@@ -38,10 +38,12 @@ type reader struct {
 	types []string
 	// undetected means that the call has auto_detect = false.
 	undetected bool
+	// choices have the version or time of a Delta or Iceberg table.
+	choices []location.Choice
 }
 
-// readerOf returns the reader for a reference that names no known table.
-func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
+// readerOf returns the reader for a reference that names no known table, or an older snapshot of one.
+func (c *Catalog) readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 	switch {
 	case ref.Call && readerFormat(ref.Name) == 0:
 		return nil, q.Forbid(ref)
@@ -53,10 +55,21 @@ func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 		if r, err = newReader(ref.Name, arguments); err != nil {
 			return nil, q.Refuse(ref, "%s: %v", ref.Name, err)
 		}
+	case ref.At:
+		if r, err = c.readerAt(q, ref); err != nil {
+			return nil, err
+		}
 	case ref.Path:
 		r = &reader{name: ref.Name, source: &pb.Source{Files: []string{ref.Name}}}
 	default:
 		return nil, q.Refuse(ref, "%v", derive.NoTable(ref.Name))
+	}
+	for _, chosen := range r.choices {
+		path := cmp.Or(c.Spec.GetTables()[r.source.Files[0]], r.source.Files[0])
+		if location.Of(path).IsWeb() {
+			return nil, q.Refuse(ref, "a file on a web server has no %s", chosen.Name)
+		}
+		r.source.Files[0], r.name = chosen.In(path), chosen.In(r.name)
 	}
 	job := &pb.JobSpec{Source: r.source, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}
 	if faults := jobspec.Check(job); len(faults) > 0 {
@@ -64,10 +77,29 @@ func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 		if f.Path = fieldPrefix.Replace(f.Path); strings.HasPrefix(f.Path, "files[") {
 			f.Path = "the path"
 		}
-		if ref.Path && location.Check(ref.Name) != nil { // the fault names the URL, without its secrets
+		if ref.Path && location.CheckTable(ref.Name) != nil { // the fault names the URL, without its secrets
 			return nil, q.Refuse(ref, "%s", f.String())
 		}
 		return nil, q.Refuse(ref, "%s: %s", protocol.Clip(ref.Name, maxNameBytes), fieldPrefix.Replace(f.String()))
+	}
+	return r, nil
+}
+
+// readerAt returns the reader for a table with AT (VERSION => …) or AT (TIMESTAMP => …).
+func (c *Catalog) readerAt(q *script.Query, ref *script.Ref) (*reader, error) {
+	at, err := q.At(ref)
+	if err != nil {
+		return nil, err
+	}
+	r := &reader{name: ref.Name, source: &pb.Source{Files: []string{ref.Name}}, choices: []location.Choice{{Name: at.Name, Value: at.Text}}}
+	for name, path := range c.Spec.GetTables() {
+		if sqlname.Equal(name, ref.Name) {
+			r.source.Files[0] = path
+			return r, nil
+		}
+	}
+	if !ref.Path || c.knows(ref.Name) {
+		return nil, q.Refuse(ref, "AT needs a table's path in quotes, or a table from --table; for the input, write 'TABLE?%s=%s' as its name", at.Name, at.Text)
 	}
 	return r, nil
 }
@@ -178,6 +210,19 @@ func optionsOf(f pb.Format) map[string]option {
 	add("filename", setFilename)
 	add("hive_partitioning", boolean(func(r *reader, b bool) { r.source.HivePartitioning = &b }))
 	add("union_by_name", boolean(func(r *reader, b bool) { r.source.UnionByName = b }))
+	switch f {
+	case pb.Format_FORMAT_DELTA:
+		add("version", choice(location.Version))
+		add("timestamp", choice(location.Timestamp))
+		add("pushdown_filters pushdown_partition_info", unneeded)
+	case pb.Format_FORMAT_ICEBERG:
+		add("snapshot_from_id", choice(location.Version))
+		add("snapshot_from_timestamp", choice(location.Timestamp))
+		add("allow_moved_paths metadata_compression_codec", unneeded)
+		add("version", func(*reader, script.Value) error {
+			return errors.New("is not supported: name that metadata file in place of the folder, or use snapshot_from_id")
+		})
+	}
 	if formats.Of(f).Binary() {
 		return all
 	}
@@ -221,6 +266,11 @@ func optionsOf(f pb.Format) map[string]option {
 
 // unneeded is an option that only tunes DuckDB's own reader.
 func unneeded(*reader, script.Value) error { return nil }
+
+// choice is an option that chooses a table's snapshot.
+func choice(name string) option {
+	return text(func(r *reader, s string) { r.choices = append(r.choices, location.Choice{Name: name, Value: s}) })
+}
 
 func text(set func(*reader, string)) option {
 	return func(r *reader, v script.Value) error {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -30,6 +31,8 @@ type Ref struct {
 	Path bool
 	// Call means that a table function reads files, or does something else that derive doesn't allow.
 	Call bool
+	// At means that the name has a clause AT (…), which chooses a snapshot. Rewrite removes it with the name.
+	At bool
 
 	tokens span
 	place  *place
@@ -72,7 +75,7 @@ func (t *tree) refAt(p *place) *Ref {
 		return &Ref{Name: name, Call: true, tokens: span{first, t.next(t.afterName(first))}, place: p}
 	case p.is("BASE_TABLE"):
 		parts := nameParts(p.node)
-		r := &Ref{Name: strings.Join(parts, "."), tokens: span{first, t.afterName(first)}, place: p}
+		r := &Ref{Name: strings.Join(parts, "."), At: child(p.node, "at_clause") != nil, tokens: span{first, t.afterName(first)}, place: p}
 		if len(parts) > 1 {
 			r.Path = bareFile.MatchString(r.Name)
 		} else if r.Path = t.token(first).quote == '\'' || strings.ContainsAny(r.Name, "./"); p.with.has(r.Name) {
@@ -98,6 +101,9 @@ func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) 
 	for _, r := range q.Refs {
 		if sql := with(r); sql != "" {
 			edits, items = append(edits, q.tree.replace(r, sql)), append(items, r.place.item)
+			if r.At {
+				edits = append(edits, edit{span: q.tree.atClause(r)})
+			}
 		}
 	}
 	for i, sql := range q.tree.inserted {
@@ -138,12 +144,32 @@ func (t *tree) replace(r *Ref, sql string) edit {
 	return e
 }
 
+// atClause returns the tokens of a reference's AT (…). An alias may come before them.
+func (t *tree) atClause(r *Ref) span {
+	i := r.tokens.to
+	for i < len(t.tokens) && (!t.is(i, "at") || !t.is(i+1, "(") || !t.is(i+2, "version", "timestamp")) {
+		i = t.next(i)
+	}
+	return span{i, t.next(i + 1)}
+}
+
+// At returns the argument of a reference's AT (…), with the name version or timestamp.
+func (q *Query) At(r *Ref) (Value, error) {
+	clause := child(r.place.node, "at_clause")
+	v, ok := constant(child(clause, "expr"))
+	if v.Name = sqlname.Fold(text(clause, "unit")); !ok || v.Items != nil {
+		return v, q.Refuse(r, "the %s in AT must be a constant, as in AT (VERSION => 3) or AT (TIMESTAMP => '2026-12-01 07:00')", v.Name)
+	}
+	return v, nil
+}
+
 // defaultAlias returns the name that DuckDB gives a table without an alias.
 func (r *Ref) defaultAlias() string {
-	if !r.Path || strings.ContainsAny(r.Name, "*?[") {
+	name, _ := location.CutChoices(r.Name)
+	if !r.Path || strings.ContainsAny(name, "*?[") {
 		return r.Name
 	}
-	stem, _, _ := strings.Cut(strings.TrimLeft(path.Base(r.Name), "."), ".")
+	stem, _, _ := strings.Cut(strings.TrimLeft(path.Base(name), "."), ".")
 	return cmp.Or(stem, r.Name)
 }
 

@@ -1,0 +1,140 @@
+package lake
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"math/big"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// MayMatch reports whether a row of the file may pass a condition, by its values and bounds. When in doubt, it may.
+func (f *File) MayMatch(c *workpb.Condition) bool {
+	switch c.GetOperator() {
+	case "AND":
+		return !slices.ContainsFunc(c.GetOperands(), func(c *workpb.Condition) bool { return !f.MayMatch(c) })
+	case "OR":
+		return slices.ContainsFunc(c.GetOperands(), f.MayMatch)
+	}
+	b, known := f.Bounds[c.GetColumn().GetName()]
+	hasValues := b.Nulls < 0 || b.Nulls != f.Rows
+	if value, isConstant := f.Values[c.GetColumn().GetName()]; isConstant {
+		b, hasValues = Bounds{Min: value, Max: value}, value != nil
+		if !hasValues {
+			b.Nulls = -1
+		}
+	} else if !known {
+		return true
+	}
+	least, most := compare(b.Min, c, -1), compare(b.Max, c, 1)
+	if typ := c.GetColumn().GetType(); c.GetOperator() != "=" && (typ == "FLOAT" || typ == "DOUBLE") {
+		most = 1 // bounds may omit NaN, which is the greatest number in SQL
+	}
+	switch c.GetOperator() {
+	case "IS NULL":
+		return b.Nulls != 0
+	case "IS NOT NULL":
+		return hasValues
+	case "=":
+		return hasValues && least <= 0 && most >= 0
+	case "<":
+		return hasValues && least < 0
+	case "<=":
+		return hasValues && least <= 0
+	case ">":
+		return hasValues && most > 0
+	case ">=":
+		return hasValues && most >= 0
+	}
+	return true
+}
+
+// compare compares a bound with a condition's value. If it can't, it returns unknown.
+func compare(bound *string, c *workpb.Condition, unknown int) int {
+	switch typ := c.GetColumn().GetType(); {
+	case bound == nil:
+	case typ == "VARCHAR":
+		return strings.Compare(*bound, c.GetValue())
+	case typ == "FLOAT", typ == "DOUBLE":
+		if a, b := float(*bound, typ), float(c.GetValue(), typ); !math.IsNaN(a) && !math.IsNaN(b) {
+			return cmp.Compare(a, b)
+		}
+	default:
+		if a, b := stored(*bound, typ), number(c.GetValue()); a != nil && b != nil {
+			return a.Cmp(b)
+		}
+	}
+	return unknown
+}
+
+// float returns NaN for text that is no number.
+func float(text, typ string) float64 {
+	bits := 64
+	if typ == "FLOAT" {
+		bits = 32
+	}
+	f, err := strconv.ParseFloat(text, bits)
+	if err != nil {
+		return math.NaN()
+	}
+	return f
+}
+
+// number parses digits with a sign and a point; nil for other text. An exponent could cost any amount of memory.
+func number(text string) *big.Rat {
+	const longest = 80
+	if len(text) > longest || strings.Trim(text, "-.0123456789") != "" {
+		return nil
+	}
+	n, _ := new(big.Rat).SetString(text)
+	return n
+}
+
+// stored returns the number that DuckDB stores for a value, as in Condition.value; nil if it is unknown.
+func stored(text, typ string) *big.Rat {
+	const secondsPerDay = 24 * 60 * 60
+	var width, scale int64
+	switch typ {
+	case "TINYINT", "SMALLINT", "INTEGER", "BIGINT":
+		return number(text)
+	case "DATE":
+		if t, err := time.Parse(time.DateOnly, text); err == nil {
+			return big.NewRat(t.Unix(), secondsPerDay)
+		}
+	case "TIMESTAMP":
+		if t, err := time.Parse(time.DateTime, strings.Replace(text, "T", " ", 1)); err == nil {
+			return big.NewRat(t.UnixMicro(), 1)
+		}
+	case "TIMESTAMP WITH TIME ZONE":
+		if t, ok := ParseTime(text, nil); ok {
+			return big.NewRat(t.UnixMicro(), 1)
+		}
+	default:
+		if _, err := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &width, &scale); err == nil && number(text) != nil {
+			return new(big.Rat).Mul(number(text), new(big.Rat).SetInt(new(big.Int).Exp(big.NewInt(10), big.NewInt(scale), nil)))
+		}
+	}
+	return nil
+}
+
+// ParseTime parses a date or a timestamp of ISO 8601 or SQL. Text without an offset is in a time zone, and is refused
+// if that is nil.
+func ParseTime(text string, zone *time.Location) (time.Time, bool) {
+	text = strings.Replace(text, "T", " ", 1)
+	for _, layout := range []string{time.DateTime + "Z07:00", time.DateTime + "Z07", "2006-01-02 15:04Z07:00"} {
+		if t, err := time.Parse(layout, text); err == nil {
+			return t, true
+		}
+	}
+	for _, layout := range []string{time.DateTime, "2006-01-02 15:04", time.DateOnly} {
+		if t, err := time.ParseInLocation(layout, text, cmp.Or(zone, time.UTC)); err == nil {
+			return t, zone != nil
+		}
+	}
+	return time.Time{}, false
+}

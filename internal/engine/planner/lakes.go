@@ -1,0 +1,186 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// lakes has the Delta and Iceberg tables of one planning. Each has one snapshot, however often the job names it.
+type lakes struct {
+	plan   *workpb.Plan            // gets the snapshots
+	pinned []*workpb.LakeSnapshot  // by an earlier plan of the job
+	found  map[string]*source.Lake // by source; nil for other files
+	opened map[string]*snapshot    // by source.Lake.Key
+}
+
+// snapshot is the version of a table that a job reads.
+type snapshot struct {
+	*lake.Snapshot
+	pin   *workpb.LakeSnapshot // in the plan
+	files []*lake.File         // nil until they are listed
+}
+
+func newLakes(plan, before *workpb.Plan) *lakes {
+	return &lakes{plan: plan, pinned: before.GetSnapshots(), found: map[string]*source.Lake{}, opened: map[string]*snapshot{}}
+}
+
+// find is source.FindLake, once for each source.
+func (all *lakes) find(ctx context.Context, src *pb.Source, o source.Options) (l *source.Lake, err error) {
+	if len(src.GetFiles()) != 1 {
+		return source.FindLake(ctx, src, o)
+	}
+	key := fmt.Sprint(src.GetFormat(), src.GetFiles())
+	l, known := all.found[key]
+	if !known {
+		if l, err = source.FindLake(ctx, src, o); err != nil {
+			return nil, err
+		}
+		all.found[key] = l
+	}
+	return l, nil
+}
+
+// open returns a table's snapshot, and pins it in the plan.
+func (all *lakes) open(ctx context.Context, l *source.Lake, zone string) (*snapshot, error) {
+	if s := all.opened[l.Key]; s != nil {
+		return s, nil
+	}
+	// The job's choice comes first: by its number, an Iceberg snapshot may have older columns.
+	s, err := l.Chosen(ctx, zone)
+	if i := slices.IndexFunc(all.pinned, func(pin *workpb.LakeSnapshot) bool { return pin.GetTable() == l.Key }); i >= 0 && err == nil {
+		switch pin := all.pinned[i]; {
+		case pin.GetId() != s.ID:
+			return nil, processor.Fatal("%s was replaced by another table since the job began: start a new job", l.Name)
+		case pin.GetVersion() != s.Version:
+			s, err = l.Snapshot(ctx, lake.At{Version: new(pin.GetVersion())})
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	pin := &workpb.LakeSnapshot{Table: l.Key, Format: l.Format, Id: s.ID, Version: s.Version}
+	all.plan.Snapshots, all.opened[l.Key] = append(all.plan.Snapshots, pin), &snapshot{Snapshot: s, pin: pin}
+	return all.opened[l.Key], nil
+}
+
+// lakeFiles is the files of a table that a source or a job's table reads.
+type lakeFiles struct {
+	*snapshot
+	fileOf map[*workpb.Fragment]*lake.File
+}
+
+// listLake returns all files of a table's snapshot.
+func (p *planner) listLake(ctx context.Context, l *source.Lake) (*snapshot, []*lake.File, error) {
+	s, err := p.lakes.open(ctx, l, p.timeZone())
+	if err != nil {
+		return nil, nil, err
+	}
+	if s.files == nil {
+		s.files, err = l.Files(ctx, s.Snapshot, nil)
+	}
+	return s, s.files, err
+}
+
+// listLakeTable is listTables for one table. It leaves the table alone if that is no Delta or Iceberg table.
+func (p *planner) listLakeTable(ctx context.Context, t *workpb.Table, o source.Options) error {
+	l, err := p.lakes.find(ctx, t.GetSource(), o)
+	if l == nil {
+		return err
+	}
+	s, files, err := p.listLake(ctx, l)
+	if err != nil {
+		return err
+	}
+	if p.spec.GetFollow() != nil && len(l.Choices) == 0 {
+		fixed := location.Choice{Name: location.Version, Value: fmt.Sprint(s.Version)}.In(l.Name)
+		return processor.Fatal("a stream doesn't reload a Delta or Iceberg table: join one version, as in '%s', or use --incremental in place of --follow", fixed)
+	}
+	t.Files, err = source.OfSnapshot(s.Snapshot, files, l.Folder(s.Snapshot))
+	return err
+}
+
+// readLake is readSource for a table. It opens no data file.
+func (p *planner) readLake(ctx context.Context, l *source.Lake) error {
+	if err := p.checkLakeOptions(l); err != nil {
+		return err
+	}
+	list := p.listLake
+	if p.increment != nil {
+		list = p.listAppended
+	}
+	s, files, err := list(ctx, l)
+	if err != nil {
+		return err
+	}
+	read, err := source.OfSnapshot(s.Snapshot, files, l.Folder(s.Snapshot))
+	if err != nil {
+		return err
+	}
+	p.lake = &lakeFiles{s, make(map[*workpb.Fragment]*lake.File, len(files))}
+	for i, f := range files {
+		p.lake.fileOf[read.Fragments[i]] = f
+	}
+	p.plan.Format, p.plan.Columns, p.plan.LakeSchema = read.Format, read.Columns, read.LakeSchema
+	p.sniffed = &source.Sniffed{Format: read.Format, Columns: read.Columns}
+	p.keepLakeFiles(read.Fragments)
+	p.source.Note(planDetail(fmt.Sprintf("%s is read at version %d", l.Name, s.Version)))
+	return p.placeOutputs(read.Fragments)
+}
+
+// keepLakeFiles sets the plan's fragments. A plan needs one, also for a table without rows.
+func (p *planner) keepLakeFiles(fragments []*workpb.Fragment) {
+	if p.plan.Fragments = fragments; len(fragments) == 0 {
+		p.plan.Fragments = source.NoLakeFile()
+	}
+}
+
+// checkLakeOptions refuses a job that takes a table for its files.
+func (p *planner) checkLakeOptions(l *source.Lake) error {
+	if f := p.spec.GetSource().GetFormat(); f != l.Format && f != pb.Format_FORMAT_UNSPECIFIED && f != pb.Format_FORMAT_PARQUET {
+		return processor.Fatal("%s is an Iceberg table, and not %s: leave out the format", l.Name, formats.Of(f).Title)
+	}
+	if p.graph != nil && (jobspec.GivesPaths(p.spec) || p.hasFilePerInput() || p.hasPlaceholder("{dir}")) {
+		return processor.Fatal("%s is a table, whose files also hold deleted rows, so a job can't use their paths or names: "+
+			"let the program read the rows from standard input, or add --format files to get the folder's files as they are", l.Name)
+	}
+	return nil
+}
+
+// countLakeRows completes the fragments of the tables whose logs don't say how many rows a file has.
+func (p *planner) countLakeRows(ctx context.Context) error {
+	plans := []*workpb.Plan{p.plan}
+	for _, t := range p.tables {
+		plans = append(plans, t.GetFiles())
+	}
+	for _, files := range plans {
+		if files.GetLakeSchema() == nil {
+			continue
+		}
+		if err := source.CountRows(ctx, files.GetFragments(), source.Options{Roots: p.deps.Roots, Threads: p.deps.Threads}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// refuseFollowedLake fails if a stream's input is a table.
+func (p *planner) refuseFollowedLake(ctx context.Context) error {
+	for _, entry := range p.spec.GetSource().GetFiles() {
+		src := &pb.Source{Files: []string{entry}, Folder: p.spec.GetSource().GetFolder(), Format: p.spec.GetSource().GetFormat()}
+		if l, _ := source.FindLake(ctx, src, p.source); l != nil { // the stream reports other problems
+			return processor.Fatal("%s is a table, which a stream can't follow: to read only its new rows, "+
+				"run the job with --incremental in place of --follow, as from cron", l.Name)
+		}
+	}
+	return nil
+}

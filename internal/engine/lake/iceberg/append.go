@@ -1,17 +1,15 @@
 package iceberg
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"fmt"
-	"math"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
-
-	ice "github.com/apache/iceberg-go"
 
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -33,10 +31,10 @@ type appending struct {
 
 	// These belong to the latest attempt.
 	reader
-	schema *ice.Schema
-	spec   ice.PartitionSpec
+	schema   *schema
+	sequence int64
 
-	added ice.ManifestFile // the manifest of the new files, which later attempts reuse
+	added *manifest // the manifest of the new files, which later attempts reuse
 }
 
 // prepare writes the files for a snapshot after the table's current one, and returns the request that commits it.
@@ -47,10 +45,10 @@ func (a *appending) prepare(ctx context.Context, r reader) (request object, err 
 	if err := r.checkUnchanged(a.change); err != nil {
 		return nil, err
 	}
-	a.reader, a.spec = r, avroSpec(r.SpecID, r.specs[r.SpecID])
-	s := snapshot{ID: a.id, Sequence: r.LastSequence + 1, TimeMs: max(time.Now().UnixMilli(), r.UpdatedMs), SchemaID: &r.SchemaID}
+	a.reader, a.sequence = r, r.LastSequence+1
+	s := snapshot{ID: a.id, Sequence: a.sequence, TimeMs: max(time.Now().UnixMilli(), r.UpdatedMs), SchemaID: &r.SchemaID}
 	parent := r.byID[r.Current]
-	var manifests []ice.ManifestFile
+	var manifests []*manifest
 	if parent != nil {
 		s.Parent = &parent.ID
 		if manifests, err = r.manifests(ctx, parent); err != nil {
@@ -66,13 +64,17 @@ func (a *appending) prepare(ctx context.Context, r reader) (request object, err 
 		}
 		manifests = slices.Insert(manifests, 0, a.added)
 	}
-	var list bytes.Buffer
-	if err := ice.WriteManifestList(writtenFormat, &list, s.ID, s.Parent, &s.Sequence, 0, manifests); err != nil {
-		return nil, err
+	header := map[string]string{"snapshot-id": fmt.Sprint(s.ID), "sequence-number": fmt.Sprint(s.Sequence), "parent-snapshot-id": "null"}
+	if parent != nil {
+		header["parent-snapshot-id"] = fmt.Sprint(parent.ID)
+	}
+	list, err := writeAvro(listSchema(), header, manifests)
+	if err != nil { // a list of version 1 may lack counts
+		return nil, processor.Fatal("can't append to %s, because its manifest list is incomplete (%v): rewrite it, as with Spark's rewrite_manifests", r.name, err)
 	}
 	path := a.newPath(fmt.Sprintf("snap-%d-", s.ID))
 	s.List, s.Summary = r.spell(path), summary(parent, a.change)
-	return a.request(s), r.storage.Create(ctx, path, list.Bytes())
+	return a.request(s), r.storage.Create(ctx, path, list)
 }
 
 func (a *appending) request(s snapshot) object {
@@ -123,26 +125,6 @@ func summary(parent *snapshot, change *lake.Change) map[string]string {
 	return s
 }
 
-// avroSpec returns a spec whose names are valid in Avro, as in Iceberg's own library. Readers match the fields by ID.
-func avroSpec(id int32, fields []ice.PartitionField) ice.PartitionSpec {
-	fields = slices.Clone(fields)
-	for i, f := range fields {
-		var name strings.Builder
-		for at, r := range f.Name {
-			switch isDigit := '0' <= r && r <= '9'; {
-			case isDigit && at == 0:
-				name.WriteString("_" + string(r))
-			case isDigit, r == '_', 'a' <= r|0x20 && r|0x20 <= 'z':
-				name.WriteRune(r)
-			default:
-				fmt.Fprintf(&name, "_x%X", r)
-			}
-		}
-		fields[i].Name = name.String()
-	}
-	return ice.NewPartitionSpecID(int(id), fields...)
-}
-
 func (a *appending) newPath(prefix string) string {
 	return location.Join(a.folder, metadataFolder, prefix+strings.ToLower(rand.Text())+".avro")
 }
@@ -158,32 +140,12 @@ func (m *metadata) spell(path string) string {
 	return path
 }
 
-// writeManifest writes a manifest with the entries that a function adds.
-func (a *appending) writeManifest(ctx context.Context, fill func(*ice.ManifestWriter) error) (ice.ManifestFile, error) {
-	var content bytes.Buffer
-	w, err := ice.NewManifestWriter(writtenFormat, &content, a.spec, a.schema, a.id)
-	if err != nil { // the library gives all decimals one name in Avro
-		return nil, processor.Fatal("can't write the partitions of %s (%v): DECIMAL columns that it is partitioned by must all have one type", a.name, err)
-	}
-	if err := fill(w); err != nil {
-		return nil, err
-	}
-	if err := w.Close(); err != nil {
-		return nil, err
-	}
-	path := a.newPath(ownManifestPrefix)
-	if err := a.storage.Create(ctx, path, content.Bytes()); err != nil {
-		return nil, err
-	}
-	return w.ToManifestFile(a.spell(path), int64(content.Len()))
-}
-
 // merge replaces our own small manifests by one, if there are enough of them.
-func (a *appending) merge(ctx context.Context, manifests []ice.ManifestFile) ([]ice.ManifestFile, error) {
-	var small, others []ice.ManifestFile
+func (a *appending) merge(ctx context.Context, manifests []*manifest) ([]*manifest, error) {
+	var small, others []*manifest
 	for _, m := range manifests {
-		isOwn := strings.HasPrefix(location.Base(m.FilePath()), ownManifestPrefix)
-		if isOwn && m.PartitionSpecID() == a.SpecID && m.Length() < smallManifestBytes {
+		isOwn := strings.HasPrefix(location.Base(m.Path), ownManifestPrefix)
+		if isOwn && m.SpecID == a.SpecID && m.Length < smallManifestBytes {
 			small = append(small, m)
 		} else {
 			others = append(others, m)
@@ -192,90 +154,139 @@ func (a *appending) merge(ctx context.Context, manifests []ice.ManifestFile) ([]
 	if len(small) < mergeAt {
 		return manifests, nil
 	}
-	merged, err := a.writeManifest(ctx, func(w *ice.ManifestWriter) error {
-		return inOrder(ctx, small, func(ctx context.Context, m ice.ManifestFile) (live []ice.ManifestEntry, err error) {
-			err = a.entries(ctx, m, func(e ice.ManifestEntry) error {
-				live = append(live, e) // our manifests have no deleted entries
-				return nil
-			})
-			return live, err
-		}, w.Existing)
+	var all []*entry
+	err := inOrder(ctx, small, func(ctx context.Context, m *manifest) (live []*entry, err error) {
+		err = a.entries(ctx, m, func(e *entry) error {
+			if e.Status != deleted {
+				e.Status, live = existing, append(live, e)
+			}
+			return a.widen(&e.File)
+		})
+		return live, err
+	}, func(e *entry) error {
+		all = append(all, e)
+		return nil
 	})
+	if err != nil {
+		return nil, err
+	}
+	merged, err := a.writeManifest(ctx, all)
 	return slices.Insert(others, 0, merged), err
 }
 
-// writeAdded writes the manifest of the new files, unless an earlier attempt has.
-func (a *appending) writeAdded(ctx context.Context) (err error) {
-	if a.added != nil && a.added.PartitionSpecID() == a.SpecID {
-		return nil
-	}
-	a.added, err = a.writeManifest(ctx, func(w *ice.ManifestWriter) error {
-		for _, f := range a.change.Add {
-			d, err := a.dataFile(f)
-			if err != nil {
-				return processor.Fatal("add %s to %s: %v", f.Path, a.name, err)
-			}
-			if err := w.Add(ice.NewManifestEntry(ice.EntryStatusADDED, &a.id, nil, nil, d)); err != nil {
-				return err
+// widen gives a file's partition values the types that their columns have now.
+func (a *appending) widen(d *dataFile) (err error) {
+	for i, f := range a.specs[a.SpecID] {
+		c, _ := a.schema.column(f.Source)
+		if text, _ := c.t.text(d.values[i]); d.values[i] != nil {
+			if d.values[i], err = c.t.parse(text); err != nil {
+				return damaged(d.Path, err)
 			}
 		}
+	}
+	return nil
+}
+
+// writeAdded writes the manifest of the new files, unless an earlier attempt has. Its entries inherit their
+// sequence number from the list, so it stays valid after a lost race.
+func (a *appending) writeAdded(ctx context.Context) (err error) {
+	if a.added != nil && a.added.SpecID == a.SpecID {
+		a.added.Sequence, a.added.MinSequence = a.sequence, a.sequence
 		return nil
-	})
+	}
+	var entries []*entry
+	for _, f := range a.change.Add {
+		e := &entry{Status: added, Snapshot: &a.id}
+		if e.File, err = a.dataFile(f); err != nil {
+			return processor.Fatal("add %s to %s: %v", f.Path, a.name, err)
+		}
+		entries = append(entries, e)
+	}
+	a.added, err = a.writeManifest(ctx, entries)
 	return err
 }
 
-func (a *appending) dataFile(f *lake.File) (ice.DataFile, error) {
+func (a *appending) dataFile(f *lake.File) (d dataFile, err error) {
 	path, err := lake.Within(a.folder, f.Path)
 	if err != nil {
-		return nil, err
+		return d, err
 	}
-	partition := map[int]any{}
-	for _, field := range a.spec.Fields() {
-		c, _ := a.schema.FindFieldByID(field.SourceID())
-		text, has := f.Values[c.Name]
-		if !has {
-			return nil, fmt.Errorf("it has no value for the partition column %q", c.Name)
-		}
-		if partition[field.FieldID] = nil; text != nil {
-			value, err := parseValue(c.Type, *text)
-			if err != nil {
-				return nil, fmt.Errorf("the partition column %q: %w", c.Name, err)
+	d = dataFile{Path: a.spell(path), Format: "PARQUET", Rows: &f.Rows, Size: f.Size, values: make([]any, len(a.specs[a.SpecID]))}
+	for i, field := range a.specs[a.SpecID] {
+		c, _ := a.schema.column(field.Source)
+		if text, has := f.Values[c.name]; !has {
+			return d, fmt.Errorf("it has no value for the partition column %q", c.name)
+		} else if text != nil {
+			if d.values[i], err = c.t.parse(*text); err != nil {
+				return d, fmt.Errorf("the partition column %q: %w", c.name, err)
 			}
-			partition[field.FieldID] = value.Any()
 		}
 	}
-	b, err := ice.NewDataFileBuilder(a.spec, ice.EntryContentData, a.spell(path), ice.ParquetFile, partition, nil, nil, f.Rows, f.Size)
-	if err != nil {
-		return nil, err
-	}
-	values, nulls, nans, lower, upper := map[int]int64{}, map[int]int64{}, map[int]int64{}, map[int][]byte{}, map[int][]byte{}
-	for _, c := range a.schema.Fields() {
-		bounds, has := f.Bounds[c.Name]
-		if _, isNested := c.Type.(ice.NestedType); !has || isNested {
-			continue
-		}
-		if values[c.ID] = f.Rows; bounds.Nulls >= 0 {
-			nulls[c.ID] = bounds.Nulls
-		}
-		encodeBound(lower, c, bounds.Min)
-		if encodeBound(upper, c, bounds.Max); isFloat(c.Type) && upper[c.ID] != nil {
-			nans[c.ID] = 0 // NaN is above every upper bound
+	for _, c := range a.schema.columns {
+		if b, has := f.Bounds[c.Name]; has && len(c.Children) == 0 {
+			d.addStatistics(c.ID, primitiveOf(c.Type), b)
 		}
 	}
-	return b.ValueCounts(values).NullValueCounts(nulls).NaNValueCounts(nans).LowerBoundValues(lower).UpperBoundValues(upper).Build(), nil
+	return d, nil
 }
 
-// encodeBound adds a bound, unless Iceberg can't express it.
-func encodeBound(bounds map[int][]byte, c ice.NestedField, text *string) {
-	if text == nil || len(*text) > maxBoundBytes || c.Type == (ice.UUIDType{}) {
-		return
+func (d *dataFile) addStatistics(id int32, t primitive, b lake.Bounds) {
+	if d.Values = append(d.Values, statistic[int64]{id, *d.Rows}); b.Nulls >= 0 {
+		d.Nulls = append(d.Nulls, statistic[int64]{id, b.Nulls})
 	}
-	if f, err := strconv.ParseFloat(*text, 64); isFloat(c.Type) && (err != nil || math.IsNaN(f)) {
-		return
+	if lower := t.encodeBound(b.Min); len(lower) > 0 {
+		d.Lower = append(d.Lower, statistic[[]byte]{id, lower})
 	}
-	if value, err := parseValue(c.Type, *text); err == nil {
-		if encoded, err := value.MarshalBinary(); err == nil && len(encoded) > 0 {
-			bounds[c.ID] = encoded
+	if upper := t.encodeBound(b.Max); len(upper) > 0 {
+		if d.Upper = append(d.Upper, statistic[[]byte]{id, upper}); t.isFloat() {
+			d.NaNs = append(d.NaNs, statistic[int64]{id, 0}) // NaN would be above the bound
 		}
 	}
+}
+
+// encodeBound returns a bound, or nil if Iceberg can't express it.
+func (t primitive) encodeBound(text *string) []byte {
+	if text == nil || len(*text) > maxBoundBytes || t.name == "uuid" {
+		return nil
+	}
+	value, err := t.parse(*text)
+	if err != nil || isNaN(value) {
+		return nil
+	}
+	return t.encode(value)
+}
+
+// writeManifest writes a manifest whose entries are all added, or all existing.
+func (a *appending) writeManifest(ctx context.Context, entries []*entry) (*manifest, error) {
+	spec := append([]partitionField{}, a.specs[a.SpecID]...)
+	m := &manifest{SpecID: a.SpecID, Sequence: a.sequence, MinSequence: a.sequence, Snapshot: &a.id, Partitions: &[]partitionSpan{}}
+	var files [deleted + 1]int32
+	var rows [deleted + 1]int64
+	for _, e := range entries {
+		files[e.Status]++
+		rows[e.Status] += *e.File.Rows
+		m.MinSequence, e.File.Partition = min(m.MinSequence, *cmp.Or(e.Sequence, &a.sequence)), map[string]any{}
+	}
+	m.Added, m.Existing, m.Deleted = &files[added], &files[existing], &files[deleted]
+	m.AddedRows, m.ExistingRows, m.DeletedRows = &rows[added], &rows[existing], &rows[deleted]
+	var partition []object
+	for i, f := range spec {
+		c, _ := a.schema.column(f.Source)
+		name, values := avroName(f.Name), make([]any, len(entries))
+		for j, e := range entries {
+			e.File.Partition[name], values[j] = e.File.values[i], e.File.values[i]
+		}
+		partition, *m.Partitions = append(partition, optional(f.ID, name, c.t.avroType(f.ID))), append(*m.Partitions, c.t.span(values))
+	}
+	specText, _ := json.Marshal(spec) // it has only numbers and text
+	content, err := writeAvro(manifestSchema(partition), map[string]string{
+		"content": "data", "schema": string(a.schema.text), "schema-id": fmt.Sprint(a.SchemaID),
+		"partition-spec": string(specText), "partition-spec-id": fmt.Sprint(a.SpecID),
+	}, entries)
+	if err != nil {
+		return nil, processor.Fatal("write a manifest of %s: %v", a.name, err)
+	}
+	path := a.newPath(ownManifestPrefix)
+	m.Path, m.Length = a.spell(path), int64(len(content))
+	return m, a.storage.Create(ctx, path, content)
 }

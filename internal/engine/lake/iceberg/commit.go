@@ -7,11 +7,10 @@ import (
 	"io/fs"
 	"math/rand/v2"
 	"net/http"
+	"reflect"
 	"slices"
 	"strconv"
 	"time"
-
-	ice "github.com/apache/iceberg-go"
 
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -44,8 +43,8 @@ func (c *inCatalog) CheckWritable(*lake.Snapshot) error {
 }
 
 // writable returns the current schema, unless the table has a feature that an append would have to know.
-func (m *metadata) writable() (*ice.Schema, error) {
-	refuse := func(format string, args ...any) (*ice.Schema, error) {
+func (m *metadata) writable() (*schema, error) {
+	refuse := func(format string, args ...any) (*schema, error) {
 		return nil, processor.Fatal("can't append to the Iceberg table %s, because it has %s: write to a new table", m.name, fmt.Sprintf(format, args...))
 	}
 	if m.Format != writtenFormat {
@@ -55,22 +54,15 @@ func (m *metadata) writable() (*ice.Schema, error) {
 	if err != nil {
 		return nil, err
 	}
-	all, err := schema.FlatFields()
-	if err != nil {
-		return nil, damaged(m.path, err)
-	}
-	for f := range all {
-		if _, isFixed := f.Type.(ice.FixedType); isFixed {
-			return refuse("the type %s in the column %q", f.Type, f.Name)
-		}
+	if schema.fixed != "" {
+		return refuse("the type fixed in the column %q", schema.fixed)
 	}
 	fields, known := m.specs[m.SpecID]
 	if !known {
 		return nil, damaged(m.path, fmt.Errorf("it lacks its partition spec %d", m.SpecID))
 	}
 	for _, f := range fields {
-		isColumn := slices.ContainsFunc(schema.Fields(), func(c ice.NestedField) bool { return c.ID == f.SourceID() })
-		if _, isIdentity := f.Transform.(ice.IdentityTransform); !isIdentity {
+		if _, isColumn := schema.column(f.Source); f.Transform != "identity" {
 			return refuse("the partition transform %s, and only identity is written", f.Transform)
 		} else if !isColumn {
 			return refuse("partitions by the nested field %q", f.Name)
@@ -104,7 +96,7 @@ func (m *metadata) epochOf(writer string) (int64, error) {
 
 // NewFolder implements lake.Committer. The catalog chooses the folder, for a table that it only stages.
 func (c *inCatalog) NewFolder(ctx context.Context) (string, error) {
-	placeholder := ice.NewSchema(0, ice.NestedField{ID: 1, Name: "id", Type: ice.Int64Type{}})
+	placeholder := object{"type": "struct", "fields": []object{{"id": 1, "name": "id", "type": "long", "required": false}}}
 	m, err := c.create(ctx, object{"schema": placeholder, "stage-create": true})
 	if statusOf(err) == http.StatusConflict { // another job has just created the table
 		m, err = c.load(ctx)
@@ -144,23 +136,21 @@ func (c *inCatalog) loadOrCreate(ctx context.Context, change *lake.Change) (*met
 	} else if change.Base != nil {
 		return nil, processor.Fatal("%s was dropped while the job ran: run the job again", c.name)
 	}
-	fields, err := icebergFields(change.Columns)
+	schema, err := structOf(change.Columns)
 	if err != nil {
 		return nil, err
 	}
-	spec := []object{}
+	spec := partitionSpec{Fields: []partitionField{}}
 	for i, name := range change.PartitionBy {
-		at := slices.IndexFunc(fields, func(f ice.NestedField) bool { return f.Name == name })
+		at := slices.IndexFunc(change.Columns, func(f lake.Field) bool { return f.Name == name })
 		if at < 0 {
 			return nil, processor.Fatal("%s has no column %q to partition by", c.name, name)
 		}
-		spec = append(spec, object{"source-id": fields[at].ID, "field-id": ice.PartitionDataIDStart + i, "name": name, "transform": "identity"})
+		spec.Fields = append(spec.Fields, partitionField{ID: firstPartitionID + int32(i), Name: name, Source: change.Columns[at].ID, Transform: "identity"})
 	}
-	request := object{"schema": ice.NewSchema(0, fields...), "partition-spec": object{"spec-id": 0, "fields": spec}}
 	// Only the catalog knows how it spells the folder, with abfss:// or file: for example.
-	if m, err = c.create(ctx, object{"schema": request["schema"], "stage-create": true}); err == nil {
-		request["location"] = m.spell(change.Folder)
-		m, err = c.create(ctx, request)
+	if m, err = c.create(ctx, object{"schema": schema, "stage-create": true}); err == nil {
+		m, err = c.create(ctx, object{"schema": schema, "partition-spec": spec, "location": m.spell(change.Folder)})
 	}
 	if err != nil { // another writer may have come first, or the answer was lost
 		if m, loadErr := c.load(ctx); loadErr == nil {
@@ -183,13 +173,12 @@ func (m *metadata) checkUnchanged(change *lake.Change) error {
 	if now.ID != base.ID {
 		return m.replaced()
 	}
-	before, beforeErr := icebergFields(base.Columns)
-	after, afterErr := icebergFields(now.Columns)
+	before, beforeErr := structOf(base.Columns)
+	after, afterErr := structOf(now.Columns)
 	if err := errors.Join(beforeErr, afterErr); err != nil {
 		return err
 	}
-	hasSameColumns := (&ice.StructType{FieldList: before}).Equals(&ice.StructType{FieldList: after})
-	if !hasSameColumns || !slices.Equal(now.PartitionBy, base.PartitionBy) || now.Folder != base.Folder {
+	if !reflect.DeepEqual(before, after) || !slices.Equal(now.PartitionBy, base.PartitionBy) || now.Folder != base.Folder {
 		return processor.Fatal("another writer has changed the columns, the partitioning or the folder of %s while the job ran: run the job again", m.name)
 	}
 	return nil

@@ -215,6 +215,7 @@ func partitionsOfEveryType(l lab) {
 		{"DOUBLE", "-2.5", "-2.5", ""},
 		{"FLOAT", "0.5", "0.5", ""},
 		{"DECIMAL(38,10)", "-1234567890123456789012345678.0123456789", "-1234567890123456789012345678.0123456789", ""},
+		{"DECIMAL(4,1)", "12.8", "12.8", ""},
 		{"DATE", "1969-12-31", "-1", ""},
 		{"TIME", "00:00:01.5", "1500000", ""},
 		{"TIMESTAMP", "1969-12-31 23:59:59.999999", "-1", ""},
@@ -285,5 +286,31 @@ func refusedCommits(l lab) {
 	wantError(l, l.table.CheckWritable(must(l.table.Snapshot(l.Context(), lake.At{}))), "format version 3")
 	if got := l.names(); len(got) != 1 {
 		l.Errorf("the table has %v", got)
+	}
+}
+
+func TestSpansAreOrderedAndEncodedAsInIcebergGo(t *testing.T) {
+	for _, c := range []struct {
+		duck   string
+		of     ice.Type
+		sorted []string
+	}{
+		{"BOOLEAN", ice.BooleanType{}, []string{"false", "true"}},
+		{"INTEGER", ice.Int32Type{}, []string{"-2", "1", "256"}},
+		{"BIGINT", ice.Int64Type{}, []string{"-2", "1", "256"}},
+		{"FLOAT", ice.Float32Type{}, []string{"-0.0", "0.0", "NaN", "0.1"}},
+		{"DECIMAL(9,2)", ice.DecimalTypeOf(9, 2), []string{"-1.29", "-0.01", "0.00", "1.28"}},
+		{"VARCHAR", ice.StringType{}, []string{"", "z", "é"}},
+	} {
+		of, values := primitiveOf(c.duck), []any{nil}
+		for _, text := range slices.Backward(c.sorted) {
+			values = append(values, must(of.parse(text)))
+		}
+		encoded := func(text string) []byte { return must(must(ice.StringLiteral(text).To(c.of)).MarshalBinary()) }
+		got := of.span(values)
+		hasEnds := bytes.Equal(*got.Lower, encoded(c.sorted[0])) && bytes.Equal(*got.Upper, encoded(c.sorted[len(c.sorted)-1]))
+		if !hasEnds || !got.HasNull || *got.HasNaN != of.isFloat() {
+			t.Errorf("%s: got %x to %x in %+v", c.duck, *got.Lower, *got.Upper, got)
+		}
 	}
 }

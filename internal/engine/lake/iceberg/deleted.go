@@ -1,13 +1,10 @@
 package iceberg
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"io"
 
 	"github.com/RoaringBitmap/roaring/v2/roaring64"
@@ -16,31 +13,23 @@ import (
 	footer "github.com/apache/arrow-go/v18/parquet/metadata"
 
 	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/lake/delta"
 )
 
-const (
-	// vectorMagic comes before the bitmap of a deletion vector.
-	vectorMagic = "\xd1\xd3\x39\x64"
-	// maxPosition limits the number of a deleted row, and with it the size of the bitmap.
-	maxPosition = 1 << 32
-)
+// maxPosition limits the number of a deleted row, and with it the size of the bitmap.
+const maxPosition = 1 << 32
 
 // Deleted returns the numbers of the rows that a deletion vector or a file of positional deletes removes.
 func Deleted(ctx context.Context, storage lake.Storage, d lake.Deletes) (*roaring64.Bitmap, error) {
+	if d.Kind == lake.IcebergVector { // Iceberg has adopted Delta's encoding
+		return delta.Deleted(ctx, storage, d)
+	}
 	opened, err := storage.Open(ctx, d.Path)
 	if err != nil {
 		return nil, err
 	}
 	defer opened.Close()
-	rows := roaring64.New()
-	if d.Kind == lake.IcebergVector {
-		blob, err := readRange(opened, d.Path, d.Offset, d.Length)
-		if err != nil {
-			return nil, err
-		}
-		return rows, decode(d.Path, func() error { return readVector(blob, d.Count, rows) })
-	}
-	in := &watched{Opened: opened}
+	rows, in := roaring64.New(), &watched{Opened: opened}
 	err = decode(d.Path, func() error { return readPositions(ctx, io.NewSectionReader(in, 0, in.Size()), d.Of, rows) })
 	return rows, cmp.Or(context.Cause(ctx), in.failure, err)
 }
@@ -58,28 +47,6 @@ func (w *watched) ReadAt(p []byte, offset int64) (int, error) {
 		w.failure = err
 	}
 	return n, err
-}
-
-// readVector reads a blob of a Puffin file: a length, the magic bytes and the bitmap, and their checksum.
-func readVector(blob []byte, count int64, rows *roaring64.Bitmap) error {
-	if len(blob) < 12 || int(binary.BigEndian.Uint32(blob)) != len(blob)-8 {
-		return errors.New("a deletion vector has the wrong length")
-	}
-	body, checksum := blob[4:len(blob)-4], binary.BigEndian.Uint32(blob[len(blob)-4:])
-	bitmap, hasMagic := bytes.CutPrefix(body, []byte(vectorMagic))
-	if !hasMagic || crc32.ChecksumIEEE(body) != checksum {
-		return errors.New("a deletion vector has the wrong checksum")
-	}
-	if err := rows.UnmarshalBinary(bitmap); err != nil {
-		return err
-	}
-	if err := rows.Validate(); err != nil {
-		return err
-	}
-	if count >= 0 && rows.GetCardinality() != uint64(count) {
-		return fmt.Errorf("a deletion vector has %d rows, and its manifest says %d", rows.GetCardinality(), count)
-	}
-	return nil
 }
 
 // readPositions adds the deleted rows of one data file.

@@ -1,13 +1,12 @@
 package iceberg
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
-
-	ice "github.com/apache/iceberg-go"
 
 	"github.com/millrace/millrace/internal/engine/lake"
 )
@@ -41,11 +40,11 @@ type deleteFile struct {
 const everyPartition = ""
 
 // readDeletes reads the manifests of a snapshot's delete files.
-func (r reader) readDeletes(ctx context.Context, manifests []ice.ManifestFile) (*deleteIndex, error) {
+func (r reader) readDeletes(ctx context.Context, manifests []*manifest) (*deleteIndex, error) {
 	x := &deleteIndex{metadata: r.metadata, byPath: map[string][]deleteFile{}, byPartition: map[string][]deleteFile{}, equality: map[string]int64{}}
-	return x, inOrder(ctx, manifests, func(ctx context.Context, manifest ice.ManifestFile) (files []deleteFile, err error) {
-		err = r.entries(ctx, manifest, func(e ice.ManifestEntry) error {
-			if e.Status() == ice.EntryStatusDELETED {
+	return x, inOrder(ctx, manifests, func(ctx context.Context, m *manifest) (files []deleteFile, err error) {
+		err = r.entries(ctx, m, func(e *entry) error {
+			if e.Status == deleted {
 				return nil
 			}
 			f, err := r.deleteFile(e)
@@ -56,31 +55,37 @@ func (r reader) readDeletes(ctx context.Context, manifests []ice.ManifestFile) (
 	}, x.add)
 }
 
-func (r reader) deleteFile(e ice.ManifestEntry) (f deleteFile, err error) {
-	d := e.DataFile()
-	f = deleteFile{sequence: e.SequenceNum(), partition: r.partitionOf(d), isEquality: d.ContentType() == ice.EntryContentEqDeletes}
+func (r reader) deleteFile(e *entry) (f deleteFile, err error) {
+	d := &e.File
+	f = deleteFile{sequence: *e.Sequence, partition: r.partitionOf(d), isEquality: d.Content == equalityContent}
 	if f.isEquality {
 		return f, nil
 	}
-	if err := r.checkFormat(d, "delete", ice.ParquetFile, ice.PuffinFile); err != nil {
+	if err := r.checkFormat(d, "delete", "PARQUET", "PUFFIN"); err != nil {
 		return f, err
 	}
-	if f.Path, err = r.resolve(d.FilePath()); err != nil {
+	if f.Path, err = r.resolve(d.Path); err != nil {
 		return f, err
 	}
-	f.lower, f.upper = string(d.LowerBoundValues()[pathFieldID]), string(d.UpperBoundValues()[pathFieldID])
-	if only := d.ReferencedDataFile(); only != nil {
-		f.lower, f.upper = *only, *only
-	}
-	switch offset, length := d.ContentOffset(), d.ContentSizeInBytes(); {
-	case formatOf(d) == ice.ParquetFile:
+	f.lower, f.upper = cmp.Or(d.Of, pathBound(d.Lower)), cmp.Or(d.Of, pathBound(d.Upper))
+	switch {
+	case d.Format == "PARQUET":
 		f.Kind, f.Count = lake.IcebergPositions, -1
-	case offset == nil || length == nil || !f.namesOneFile() || d.Count() < 0:
+	case d.Offset == nil || d.Length == nil || d.Of == "":
 		return f, damaged(f.Path, errors.New("its manifest doesn't say where a deletion vector is, or which file it belongs to"))
 	default:
-		f.Kind, f.Offset, f.Length, f.Count = lake.IcebergVector, *offset, *length, d.Count()
+		f.Kind, f.Offset, f.Length, f.Count = lake.IcebergVector, *d.Offset, *d.Length, *d.Rows
 	}
 	return f, nil
+}
+
+func pathBound(bounds []statistic[[]byte]) string {
+	for _, b := range bounds {
+		if b.ID == pathFieldID && len(b.Value) <= maxPathBytes {
+			return string(b.Value)
+		}
+	}
+	return ""
 }
 
 func (f deleteFile) namesOneFile() bool { return f.lower != "" && f.lower == f.upper }
@@ -101,14 +106,20 @@ func (x *deleteIndex) add(f deleteFile) error {
 	return nil
 }
 
-// partitionOf returns a key that is equal for the files of one partition.
-func (m *metadata) partitionOf(d ice.DataFile) string {
+// partitionOf returns a key that is equal for the files of one partition, also if its columns were widened between
+// them. It may be equal for other partitions too, which does no harm: positional deletes name their files.
+func (m *metadata) partitionOf(d *dataFile) string {
 	var key strings.Builder
-	values := d.Partition()
-	for _, f := range m.specs[d.SpecID()] {
-		if _, isVoid := f.Transform.(ice.VoidTransform); !isVoid {
-			value := plain(values[f.FieldID])
-			fmt.Fprintf(&key, "%d %t %q ", d.SpecID(), value == nil, fmt.Sprint(value))
+	for i, f := range m.specs[d.specID] {
+		value := d.values[i]
+		switch v := value.(type) {
+		case float32:
+			value = float64(v)
+		case []byte:
+			value = shortest(v)
+		}
+		if f.Transform != "void" {
+			fmt.Fprintln(&key, d.specID, value)
 		}
 	}
 	return key.String()
@@ -116,19 +127,19 @@ func (m *metadata) partitionOf(d ice.DataFile) string {
 
 // of returns the deletes of a data file. Positional deletes apply to the files of their own commit and of
 // earlier ones, and equality deletes only to earlier ones. A deletion vector includes the positional deletes.
-func (x *deleteIndex) of(e ice.ManifestEntry) ([]lake.Deletes, error) {
+func (x *deleteIndex) of(e *entry) ([]lake.Deletes, error) {
 	if len(x.byPath)+len(x.byPartition)+len(x.equality) == 0 {
 		return nil, nil
 	}
-	path, partition := e.DataFile().FilePath(), x.partitionOf(e.DataFile())
-	if e.SequenceNum() < max(x.equality[partition], x.equality[everyPartition]) {
+	path, partition := e.File.Path, x.partitionOf(&e.File)
+	if *e.Sequence < max(x.equality[partition], x.equality[everyPartition]) {
 		return nil, x.unsupported("equality deletes", "compact it, as with Spark's rewrite_data_files")
 	}
 	var vectors, positions []lake.Deletes
 	for _, candidates := range [][]deleteFile{x.byPath[path], x.byPartition[partition]} {
 		for _, f := range candidates {
 			switch {
-			case f.sequence < e.SequenceNum() || !f.mayName(path):
+			case f.sequence < *e.Sequence || !f.mayName(path):
 			case f.Kind == lake.IcebergVector:
 				vectors = append(vectors, f.Deletes)
 			default:
@@ -138,7 +149,7 @@ func (x *deleteIndex) of(e ice.ManifestEntry) ([]lake.Deletes, error) {
 		}
 	}
 	switch {
-	case len(vectors) > 1 || len(vectors) == 1 && vectors[0].Count > e.DataFile().Count():
+	case len(vectors) > 1 || len(vectors) == 1 && vectors[0].Count > *e.File.Rows:
 		return nil, damaged(vectors[0].Path, fmt.Errorf("the data file %s has several deletion vectors, or more deleted rows than rows", path))
 	case len(vectors) == 1:
 		return vectors, nil

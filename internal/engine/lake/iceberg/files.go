@@ -5,9 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
-
-	ice "github.com/apache/iceberg-go"
 
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -16,19 +13,14 @@ import (
 // listing lists data files, with their values and bounds for some columns.
 type listing struct {
 	reader
-	columns map[int]column // the columns of primitive types, by field ID
-}
-
-type column struct {
-	name string
-	t    ice.Type
+	columns map[int32]column // the columns of primitive types, by field ID
 }
 
 func newListing(storage lake.Storage, m *metadata, columns []lake.Field) *listing {
-	l := &listing{reader{m, storage}, map[int]column{}}
+	l := &listing{reader{m, storage}, map[int32]column{}}
 	for _, c := range columns {
-		if t := primitive(c.Type); t != nil {
-			l.columns[int(c.ID)] = column{c.Name, t}
+		if t := primitiveOf(c.Type); t.name != "" {
+			l.columns[c.ID] = column{c.Name, t}
 		}
 	}
 	return l
@@ -45,16 +37,17 @@ func (l *listing) all(ctx context.Context, id int64, yield func(*lake.File) bool
 	if err != nil {
 		return err
 	}
-	deletes, err := l.readDeletes(ctx, withContent(manifests, ice.ManifestContentDeletes))
+	deletes, err := l.readDeletes(ctx, slices.DeleteFunc(slices.Clone(manifests), hasData))
 	if err != nil {
 		return err
 	}
-	return inOrder(ctx, withContent(manifests, ice.ManifestContentData), func(ctx context.Context, manifest ice.ManifestFile) (files []*lake.File, err error) {
-		err = l.entries(ctx, manifest, func(e ice.ManifestEntry) error {
-			if e.Status() == ice.EntryStatusDELETED {
+	manifests = slices.DeleteFunc(manifests, func(m *manifest) bool { return !hasData(m) })
+	return inOrder(ctx, manifests, func(ctx context.Context, m *manifest) (files []*lake.File, err error) {
+		err = l.entries(ctx, m, func(e *entry) error {
+			if e.Status == deleted {
 				return nil
 			}
-			f, err := l.file(e.DataFile())
+			f, err := l.file(&e.File)
 			if err == nil {
 				files = append(files, f)
 				f.Deletes, err = deletes.of(e)
@@ -65,13 +58,7 @@ func (l *listing) all(ctx context.Context, id int64, yield func(*lake.File) bool
 	}, l.once(yield))
 }
 
-// withContent returns the manifests of data files, or those of delete files.
-func withContent(manifests []ice.ManifestFile, content ice.ManifestContent) []ice.ManifestFile {
-	return slices.DeleteFunc(slices.Clone(manifests), func(m ice.ManifestFile) bool {
-		// An unknown content counts as data, and is then refused.
-		return (m.ManifestContent() == ice.ManifestContentDeletes) != (content == ice.ManifestContentDeletes)
-	})
-}
+func hasData(m *manifest) bool { return m.Content == dataContent }
 
 // once passes files on, and refuses one that comes twice. The specification leaves the rows of such a table undefined.
 func (l *listing) once(yield func(*lake.File) bool) func(*lake.File) error {
@@ -115,22 +102,21 @@ func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File,
 	if err != nil {
 		return nil, err
 	}
-	for _, manifest := range manifests {
-		isOlder := manifest.SnapshotID() != s.ID && manifest.SnapshotID() != noSnapshot
-		if isOlder || manifest.AddedDataFiles() == 0 && manifest.DeletedDataFiles() == 0 {
+	for _, m := range manifests {
+		if m.Snapshot != nil && *m.Snapshot != s.ID { // an older manifest
 			continue
 		}
-		err := l.entries(ctx, manifest, func(e ice.ManifestEntry) error {
-			isData := e.DataFile().ContentType() == ice.EntryContentData
-			switch isAdded := e.Status() == ice.EntryStatusADDED; {
-			case e.SnapshotID() != s.ID || e.Status() == ice.EntryStatusEXISTING:
+		err := l.entries(ctx, m, func(e *entry) error {
+			isData := e.File.Content == dataContent
+			switch isAdded := e.Status == added; {
+			case *e.Snapshot != s.ID || e.Status == existing:
 				return nil
 			case !isData && !isAdded: // deletes that apply to no file any more
 				return nil
 			case !isData || !isAdded:
 				return changesRows
 			}
-			f, err := l.file(e.DataFile())
+			f, err := l.file(&e.File)
 			files = append(files, f)
 			return err
 		})
@@ -142,45 +128,35 @@ func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File,
 }
 
 // file describes a data file, but for its deleted rows.
-func (l *listing) file(d ice.DataFile) (*lake.File, error) {
-	if err := l.checkFormat(d, "data", ice.ParquetFile); err != nil {
+func (l *listing) file(d *dataFile) (*lake.File, error) {
+	if err := l.checkFormat(d, "data", "PARQUET"); err != nil {
 		return nil, err
 	}
-	path, err := l.resolve(d.FilePath())
+	path, err := l.resolve(d.Path)
 	if err != nil {
 		return nil, err
 	}
-	if d.Count() < 0 || d.FileSizeBytes() <= 0 {
-		return nil, damaged(path, fmt.Errorf("its manifest gives it %d rows and %d bytes", d.Count(), d.FileSizeBytes()))
-	}
-	f := &lake.File{Path: path, Size: d.FileSizeBytes(), Rows: d.Count(), Bounds: l.bounds(d)}
-	partition := d.Partition()
-	for _, field := range l.specs[d.SpecID()] {
-		c, isRead := l.columns[field.SourceID()]
-		value, has := partition[field.FieldID]
-		if _, isIdentity := field.Transform.(ice.IdentityTransform); isRead && isIdentity {
-			if !has || !setValue(f, c, value) {
-				return nil, damaged(path, fmt.Errorf("its manifest has no valid partition value for the column %q", c.name))
-			}
-		} else if isRead {
-			addTransformBounds(f, c, field.Transform, value)
+	f := &lake.File{Path: path, Size: d.Size, Rows: *d.Rows, Bounds: l.bounds(d)}
+	for i, field := range l.specs[d.specID] {
+		switch c, isRead := l.columns[field.Source]; {
+		case !isRead:
+		case field.Transform != "identity":
+			addTransformBounds(f, c, field.Transform, d.values[i])
+		case !setValue(f, c, d.values[i]):
+			return nil, damaged(path, fmt.Errorf("its manifest has no valid partition value for the column %q", c.name))
 		}
 	}
 	return f, nil
 }
 
-func (r reader) checkFormat(d ice.DataFile, kind string, known ...ice.FileFormat) error {
-	if len(d.KeyMetadata()) > 0 {
+func (r reader) checkFormat(d *dataFile, kind string, known ...string) error {
+	if len(d.Key) > 0 {
 		return r.encrypted()
 	}
-	if format := formatOf(d); !slices.Contains(known, format) {
-		return r.unsupported(fmt.Sprintf("%s files in the format %.20q", kind, format), "set write.format.default to parquet and rewrite them, as with Spark's rewrite_data_files")
+	if !slices.Contains(known, d.Format) {
+		return r.unsupported(fmt.Sprintf("%s files in the format %.20q", kind, d.Format), "set write.format.default to parquet and rewrite them, as with Spark's rewrite_data_files")
 	}
 	return nil
-}
-
-func formatOf(d ice.DataFile) ice.FileFormat {
-	return ice.FileFormat(strings.ToUpper(string(d.FileFormat())))
 }
 
 // setValue records a partition value. Files that were imported from Hive lack their partition columns.
@@ -191,41 +167,49 @@ func setValue(f *lake.File, c column, value any) (ok bool) {
 	if f.Values[c.name] = nil; value == nil {
 		return true
 	}
-	text, ok := partitionText(c.t, value)
+	text, ok := c.t.text(value)
 	f.Values[c.name] = &text
 	return ok
 }
 
-func addTransformBounds(f *lake.File, c column, transform ice.Transform, value any) {
-	b, has := f.Bounds[c.name]
+// addTransformBounds takes the bounds that a file's statistics lack from its partition.
+func addTransformBounds(f *lake.File, c column, transform string, value any) {
+	b := f.Bounds[c.name]
 	if b.Min != nil && b.Max != nil {
 		return
 	}
-	if lower, upper := transformBounds(transform, c.t, plain(value)); lower != nil {
-		if !has {
-			b.Nulls = 0 // the transform of NULL is NULL
-		}
-		b.Min, b.Max = cmp.Or(b.Min, boundText(c.t, lower)), cmp.Or(b.Max, boundText(c.t, upper))
-		f.Bounds[c.name] = b
+	if lower, upper := c.t.transformBounds(transform, value); lower != nil {
+		const nulls = 0 // the transform of NULL is NULL
+		f.Bounds[c.name] = lake.Bounds{Min: cmp.Or(b.Min, c.t.bound(lower)), Max: cmp.Or(b.Max, c.t.bound(upper)), Nulls: nulls}
 	}
 }
 
 // bounds returns a file's statistics.
-func (l *listing) bounds(d ice.DataFile) map[string]lake.Bounds {
-	lower, upper, nulls, nans := d.LowerBoundValues(), d.UpperBoundValues(), d.NullValueCounts(), d.NaNValueCounts()
-	bounds := make(map[string]lake.Bounds, min(len(l.columns), len(nulls)))
-	for id, c := range l.columns {
-		b := lake.Bounds{Min: boundText(c.t, decodeBound(c.t, lower[id])), Nulls: -1}
-		// Iceberg's bounds leave out NaN, which DuckDB orders above all numbers.
-		if count, known := nans[id]; !isFloat(c.t) || known && count == 0 {
-			b.Max = boundText(c.t, decodeBound(c.t, upper[id]))
+func (l *listing) bounds(d *dataFile) map[string]lake.Bounds {
+	bounds := make(map[string]lake.Bounds, min(len(l.columns), len(d.Nulls)))
+	update := func(id int32, change func(primitive, lake.Bounds) lake.Bounds) {
+		if c, isRead := l.columns[id]; isRead {
+			b, has := bounds[c.name]
+			if !has {
+				b.Nulls = -1
+			}
+			bounds[c.name] = change(c.t, b)
 		}
-		if count, known := nulls[id]; known && count >= 0 {
-			b.Nulls = count
-		}
-		if b != (lake.Bounds{Nulls: -1}) {
-			bounds[c.name] = b
-		}
+	}
+	for _, s := range d.Nulls {
+		update(s.ID, func(_ primitive, b lake.Bounds) lake.Bounds { b.Nulls = max(s.Value, -1); return b })
+	}
+	for _, s := range d.Lower {
+		update(s.ID, func(t primitive, b lake.Bounds) lake.Bounds { b.Min = t.bound(t.decode(s.Value)); return b })
+	}
+	for _, s := range d.Upper {
+		update(s.ID, func(t primitive, b lake.Bounds) lake.Bounds {
+			// Iceberg's bounds leave out NaN, which DuckDB orders above all numbers.
+			if !t.isFloat() || slices.Contains(d.NaNs, statistic[int64]{s.ID, 0}) {
+				b.Max = t.bound(t.decode(s.Value))
+			}
+			return b
+		})
 	}
 	return bounds
 }

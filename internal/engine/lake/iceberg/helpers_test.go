@@ -98,7 +98,7 @@ func current(ctx context.Context, table lake.Table) ([]*lake.File, error) {
 	return collect(table.Files(ctx, s))
 }
 
-// made is a table in /t, for the cases that no writer at hand makes. Its spec 0 has no fields, and its spec 1
+// made is a table in /t that iceberg-go writes, for the cases that no writer at hand makes. Its spec 0 has no fields, and its spec 1
 // partitions by the column p. Snapshot n has the sequence number n, and was committed n seconds after 1970.
 type made struct {
 	memory

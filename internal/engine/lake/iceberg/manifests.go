@@ -1,28 +1,23 @@
 package iceberg
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
+	"strings"
 	"sync"
 
-	ice "github.com/apache/iceberg-go"
 	"github.com/twmb/avro"
-	"github.com/twmb/avro/ocf"
 
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-const (
-	// maxEntries limits the manifests in a list, and the files in a manifest. Compression hides their number.
-	maxEntries = 1 << 20
-	// readAhead is the number of files that are read at once. In a bucket each costs a round trip.
-	readAhead = 16
-)
+// readAhead is the number of files that are read at once. In a bucket each costs a round trip.
+const readAhead = 16
 
 // errStopped ends a listing whose consumer wants no more files.
 var errStopped = errors.New("stopped")
@@ -45,7 +40,7 @@ func (r reader) read(ctx context.Context, named string) (path string, content []
 }
 
 // manifests reads a snapshot's manifest list.
-func (r reader) manifests(ctx context.Context, s *snapshot) (list []ice.ManifestFile, err error) {
+func (r reader) manifests(ctx context.Context, s *snapshot) (list []*manifest, err error) {
 	if s.List == "" {
 		return nil, r.unsupported("a snapshot without a manifest list", "append to it with a newer Spark")
 	}
@@ -53,88 +48,77 @@ func (r reader) manifests(ctx context.Context, s *snapshot) (list []ice.Manifest
 	if err != nil {
 		return nil, err
 	}
-	err = decode(path, func() (err error) {
-		if err := checkListSize(content); err != nil {
-			return err
-		}
-		list, err = ice.ReadManifestList(bytes.NewReader(content))
-		if err == nil && len(list) == 0 && s.counts("total-data-files") { // Avro has no end mark
-			return io.ErrUnexpectedEOF
-		}
-		return err
+	var refusal error
+	err = decode(path, func() error {
+		return readAvro(content, func(*avro.Schema) error { return nil }, func(m *manifest) bool {
+			m.Added, m.Existing, m.Deleted = cmp.Or(m.Added, m.OldAdded), cmp.Or(m.Existing, m.OldExisting), cmp.Or(m.Deleted, m.OldDeleted)
+			list = append(list, m)
+			_, refusal = r.resolve(m.Path)
+			return refusal == nil
+		})
 	})
+	err = cmp.Or(refusal, err)
+	if err == nil && len(list) == 0 && s.counts("total-data-files") { // Avro has no end mark
+		err = damaged(path, io.ErrUnexpectedEOF)
+	}
 	return list, err
 }
 
 // counts reports whether the summary has a number other than 0 under a key.
 func (s *snapshot) counts(key string) bool { return s.Summary[key] != "" && s.Summary[key] != "0" }
 
-// checkListSize refuses a manifest list that is too large for the library, which holds all of it.
-func checkListSize(content []byte) error {
-	in, err := ocf.NewReader(bytes.NewReader(content), ocf.WithDecodeOpts(avro.SkipUnknown()))
-	if err != nil {
-		return err
-	}
-	defer in.Close()
-	var entry struct {
-		Path string `avro:"manifest_path"`
-	}
-	for count, size := 0, 0; count <= maxEntries && size <= maxFileBytes; count, size = count+1, size+len(entry.Path) {
-		if err := in.Decode(&entry); err == io.EOF {
-			return nil
-		} else if err != nil {
-			return err
-		}
-	}
-	return errors.New("it lists too many manifests")
-}
-
-// entries calls a function for each entry of a manifest.
-func (r reader) entries(ctx context.Context, manifest ice.ManifestFile, each func(ice.ManifestEntry) error) error {
-	if len(manifest.KeyMetadata()) > 0 {
+// entries calls a function for each entry of a manifest. Each has its snapshot and its number of rows, and unless
+// it is deleted, its sequence number.
+func (r reader) entries(ctx context.Context, m *manifest, each func(*entry) error) error {
+	if len(m.Key) > 0 {
 		return r.encrypted()
 	}
-	path, content, err := r.read(ctx, manifest.FilePath())
+	path, content, err := r.read(ctx, m.Path)
 	if err != nil {
 		return err
 	}
-	if _, known := r.specs[manifest.PartitionSpecID()]; !known {
-		return damaged(path, fmt.Errorf("the table lacks its partition spec %d", manifest.PartitionSpecID()))
+	spec, known := r.specs[m.SpecID]
+	if !known {
+		return damaged(path, fmt.Errorf("the table lacks its partition spec %d", m.SpecID))
 	}
+	var names []string
 	var refusal error
+	missing := int64(orZero(m.Added)) + int64(orZero(m.Existing)) + int64(orZero(m.Deleted))
 	err = decode(path, func() error {
-		in, err := ice.NewManifestReader(manifest, bytes.NewReader(content))
-		if err != nil {
+		return readAvro(content, func(schema *avro.Schema) (err error) {
+			names, err = partitionNames(schema, spec)
 			return err
-		}
-		defer in.Close()
-		for count := int64(0); refusal == nil; count++ {
-			entry, err := in.ReadEntry()
-			switch {
-			case err == io.EOF && count < entryCount(manifest): // Avro has no end mark
-				return fmt.Errorf("it has %d of its %d entries", count, entryCount(manifest))
-			case err == io.EOF:
-				return nil
-			case err != nil:
-				return err
-			case count == maxEntries:
-				return errors.New("it lists too many files")
-			case entry.Status() != ice.EntryStatusDELETED && entry.SequenceNum() < 0:
-				return errors.New("an entry has no sequence number")
+		}, func(e *entry) bool {
+			if missing--; !e.complete(m, names) {
+				refusal = damaged(path, errors.New("an entry lacks a part, or has an invalid one"))
+			} else {
+				refusal = each(e)
 			}
-			refusal = each(entry)
-		}
-		return nil
+			return refusal == nil
+		})
 	})
-	if refusal != nil {
-		return refusal
+	if err = cmp.Or(refusal, err); err == nil && missing > 0 { // Avro has no end mark
+		return damaged(path, fmt.Errorf("it lacks %d of its entries", missing))
 	}
 	return err
 }
 
-// entryCount returns the number of entries that the list promises. It is too low if the list doesn't say.
-func entryCount(m ice.ManifestFile) int64 {
-	return int64(m.AddedDataFiles()) + int64(m.ExistingDataFiles()) + int64(m.DeletedDataFiles())
+func orZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
+
+// complete gives an entry what it inherits from its manifest, and reports whether it is valid then.
+func (e *entry) complete(m *manifest, partitionNames []string) bool {
+	if e.Snapshot = cmp.Or(e.Snapshot, m.Snapshot); e.Status == added || m.Sequence == 0 {
+		e.Sequence, e.FileSequence = cmp.Or(e.Sequence, &m.Sequence), cmp.Or(e.FileSequence, &m.Sequence)
+	}
+	f := &e.File
+	f.specID, f.Format = m.SpecID, strings.ToUpper(f.Format)
+	for _, name := range partitionNames {
+		f.values = append(f.values, f.Partition[name])
+	}
+	hasStatus := e.Status == deleted || isBetween(existing, int(e.Status), added) && e.Sequence != nil
+	hasContent := isBetween(dataContent, int(f.Content), equalityContent) && min(f.Content, 1) == m.Content
+	hasSize := f.Rows != nil && *f.Rows >= 0 && f.Size > 0
+	return e.Snapshot != nil && hasStatus && hasContent && hasSize
 }
 
 // inOrder reads several items at once, and uses the results one by one, in the order of the items.

@@ -8,10 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"time"
-
-	ice "github.com/apache/iceberg-go"
 
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -23,38 +20,40 @@ const (
 	noSnapshot = -1
 	// newestFormat is the last version of the specification that this package knows.
 	newestFormat = 3
+	// firstPartitionID is the ID of a table's first partition field.
+	firstPartitionID = 1000
 	// maxPathBytes limits a path in a table's metadata.
 	maxPathBytes = 4096
 )
 
 // metadata is a table's metadata file. It doesn't change after parseMetadata and its caller have returned.
 type metadata struct {
-	Format       int                 `json:"format-version"`
-	UUID         string              `json:"table-uuid"`
-	Location     string              `json:"location"`
-	LastSequence int64               `json:"last-sequence-number"`
-	UpdatedMs    int64               `json:"last-updated-ms"`
-	Schemas      []json.RawMessage   `json:"schemas"` // only the one that is read must be supported
-	SchemaID     int                 `json:"current-schema-id"`
-	Specs        []ice.PartitionSpec `json:"partition-specs"`
-	SpecID       int32               `json:"default-spec-id"`
-	Properties   map[string]string   `json:"properties"`
-	Current      int64               `json:"current-snapshot-id"`
-	Snapshots    []snapshot          `json:"snapshots"`
-	History      []historyEntry      `json:"snapshot-log"`
-	Keys         []json.RawMessage   `json:"encryption-keys"`
+	Format       int               `json:"format-version"`
+	UUID         string            `json:"table-uuid"`
+	Location     string            `json:"location"`
+	LastSequence int64             `json:"last-sequence-number"`
+	UpdatedMs    int64             `json:"last-updated-ms"`
+	Schemas      []json.RawMessage `json:"schemas"` // only the one that is read must be supported
+	SchemaID     int               `json:"current-schema-id"`
+	Specs        []partitionSpec   `json:"partition-specs"`
+	SpecID       int32             `json:"default-spec-id"`
+	Properties   map[string]string `json:"properties"`
+	Current      int64             `json:"current-snapshot-id"`
+	Snapshots    []snapshot        `json:"snapshots"`
+	History      []historyEntry    `json:"snapshot-log"`
+	Keys         []json.RawMessage `json:"encryption-keys"`
 	Refs         struct {
 		Main map[string]json.RawMessage `json:"main"`
 	} `json:"refs"`
 	// Version 1 may have these in place of the lists.
-	OnlySchema json.RawMessage `json:"schema"`
-	OnlySpec   json.RawMessage `json:"partition-spec"`
+	OnlySchema json.RawMessage  `json:"schema"`
+	OnlySpec   []partitionField `json:"partition-spec"`
 
 	name   string // the table, for messages
 	path   string // the metadata file, for messages
 	folder string // where the table is. It differs from Location if the table was copied or moved.
 	byID   map[int64]*snapshot
-	specs  map[int32][]ice.PartitionField
+	specs  map[int32][]partitionField
 }
 
 type snapshot struct {
@@ -65,6 +64,18 @@ type snapshot struct {
 	List     string            `json:"manifest-list"`
 	Summary  map[string]string `json:"summary"`
 	SchemaID *int              `json:"schema-id"`
+}
+
+type partitionSpec struct {
+	ID     int32            `json:"spec-id"`
+	Fields []partitionField `json:"fields"`
+}
+
+type partitionField struct {
+	ID        int32  `json:"field-id"`
+	Name      string `json:"name"`
+	Source    int32  `json:"source-id"` // the field ID of a column
+	Transform string `json:"transform"`
 }
 
 // historyEntry says when a snapshot became the current one.
@@ -113,18 +124,14 @@ func (m *metadata) index() error {
 		return errors.New("it lacks format-version or an absolute location")
 	}
 	if len(m.Specs) == 0 {
-		m.Specs = make([]ice.PartitionSpec, 1)
-		if err := json.Unmarshal(fmt.Appendf(nil, `{"fields":%s}`, m.OnlySpec), &m.Specs[0]); err != nil {
-			return errors.New("it has no valid partition spec")
-		}
+		m.Specs = []partitionSpec{{Fields: m.OnlySpec}}
 	}
-	m.specs = map[int32][]ice.PartitionField{}
+	m.specs = map[int32][]partitionField{}
 	for _, spec := range m.Specs {
-		var fields []ice.PartitionField
-		for _, f := range spec.Fields() {
-			fields = append(fields, f)
+		for i, f := range spec.Fields {
+			spec.Fields[i].ID = cmp.Or(f.ID, firstPartitionID+int32(i)) // version 1 may leave it out
 		}
-		m.specs[int32(spec.ID())] = fields
+		m.specs[spec.ID] = spec.Fields
 	}
 	m.byID = make(map[int64]*snapshot, len(m.Snapshots))
 	for i, s := range m.Snapshots {
@@ -173,15 +180,14 @@ func (m *metadata) snapshotAt(at lake.At) (*lake.Snapshot, error) {
 			schemaID = *s.SchemaID
 		}
 	}
-	columns, err := m.columns(schemaID)
+	schema, err := m.schema(schemaID)
 	if err != nil {
 		return nil, err
 	}
-	found := &lake.Snapshot{ID: m.id(), Folder: m.folder, Version: id, Time: time.UnixMilli(timeMs).UTC(), Columns: columns}
+	found := &lake.Snapshot{ID: m.id(), Folder: m.folder, Version: id, Time: time.UnixMilli(timeMs).UTC(), Columns: schema.columns}
 	for _, f := range m.specs[m.SpecID] {
-		at := slices.IndexFunc(columns, func(c lake.Field) bool { return int(c.ID) == f.SourceID() })
-		if _, isIdentity := f.Transform.(ice.IdentityTransform); isIdentity && at >= 0 {
-			found.PartitionBy = append(found.PartitionBy, columns[at].Name)
+		if c, isColumn := schema.column(f.Source); isColumn && f.Transform == "identity" {
+			found.PartitionBy = append(found.PartitionBy, c.name)
 		}
 	}
 	return found, nil

@@ -123,21 +123,21 @@ func TestBoundsOfTransforms(t *testing.T) {
 		value           any
 		want            string
 	}{
-		{"year", "DATE", int64(50), "2020-01-01..2020-12-31"},
-		{"month", "DATE", int64(601), "2020-02-01..2020-02-29"},
-		{"day", "DATE", int64(1), "1970-01-02..1970-01-02"},
-		{"hour", "TIMESTAMP", int64(25), "1970-01-02 01:00:00..1970-01-02 01:59:59.999999"},
-		{"day", "DATE", int64(0), "-..-"},
-		{"year", "TIMESTAMP", int64(1 << 20), "-..-"},
-		{"truncate[10]", "INTEGER", int64(-10), "-10..-1"},
-		{"truncate[10]", "INTEGER", int64(math.MaxInt32 - 1), "-..-"},
+		{"year", "DATE", int32(50), "2020-01-01..2020-12-31"},
+		{"month", "DATE", int32(601), "2020-02-01..2020-02-29"},
+		{"day", "DATE", int32(1), "1970-01-02..1970-01-02"},
+		{"hour", "TIMESTAMP", int32(25), "1970-01-02 01:00:00..1970-01-02 01:59:59.999999"},
+		{"day", "DATE", int32(0), "-..-"},
+		{"year", "TIMESTAMP", int32(1 << 20), "-..-"},
+		{"truncate[10]", "INTEGER", int32(-10), "-10..-1"},
+		{"truncate[10]", "INTEGER", int32(math.MaxInt32 - 1), "-..-"},
 		{"truncate[2]", "VARCHAR", "ab", "ab..-"},
-		{"bucket[4]", "INTEGER", int64(2), "-..-"},
+		{"bucket[4]", "INTEGER", int32(2), "-..-"},
 		{"void", "DATE", nil, "-..-"},
 	} {
-		of := primitive(c.duck)
-		lower, upper := transformBounds(must(ice.ParseTransform(c.transform)), of, c.value)
-		if got := show(boundText(of, lower)) + ".." + show(boundText(of, upper)); got != c.want {
+		of := primitiveOf(c.duck)
+		lower, upper := of.transformBounds(c.transform, c.value)
+		if got := show(of.bound(lower)) + ".." + show(of.bound(upper)); got != c.want {
 			t.Errorf("%+v: got %s", c, got)
 		}
 	}
@@ -185,7 +185,10 @@ func TestRefusals(t *testing.T) {
 			m.snapshots[0].Summary["total-data-files"] = "1"
 		}
 	}
-	deep := strings.Repeat(`{"type":"list","element-id":2,"element":`, 300) + `"int"` + strings.Repeat("}", 300)
+	deep := `"int"`
+	for id := range maxDepth + 1 {
+		deep = fmt.Sprintf(`{"type":"list","element-id":%d,"element":%s}`, id+2, deep)
+	}
 	for _, c := range []struct {
 		want   string
 		change func(*made)
@@ -195,7 +198,7 @@ func TestRefusals(t *testing.T) {
 		{"encryption", func(m *made) { m.add("append", m.data("b.parquet", 1).KeyMetadata([]byte{1})) }},
 		{"VARIANT", withColumn(`"type":"variant"`)},
 		{"GEOMETRY", withColumn(`"type":"geometry(srid:4326)"`)},
-		{`GEOGRAPHY in the column "c.element"`, withColumn(`"type":{"type":"list","element-id":2,"element-required":false,"element":"geography"}`)},
+		{`"GEOGRAPHY" in the column "c.element"`, withColumn(`"type":{"type":"list","element-id":2,"element-required":false,"element":"geography"}`)},
 		{"a default value", withColumn(`"type":"int","initial-default":0`)},
 		{"nested too deeply", withColumn(`"type":` + deep)},
 		{`"ORC"`, withFile("b.orc")},
@@ -214,7 +217,7 @@ func TestRefusals(t *testing.T) {
 		{"outside its folder", func(m *made) { m.snapshots[0].List = "/u/metadata/snap-1.avro" }},
 		{"without a manifest list", func(m *made) { m.snapshots[0].List = "" }},
 		{"lacks its file", func(m *made) { delete(m.memory, "/t/metadata/m1-0.avro") }},
-		{"0 of its 1 entries", cutAfterHeader("/t/metadata/m1-0.avro")},
+		{"lacks 1 of its entries", cutAfterHeader("/t/metadata/m1-0.avro")},
 		{"snap-1.avro, a file of an Iceberg table, is damaged", cutAfterHeader("/t/metadata/snap-1.avro")},
 		{"lacks its current snapshot", func(m *made) { m.json["current-snapshot-id"] = 7 }},
 		{"iceberg://HOST/NAMESPACE/TABLE, or name a metadata file", func(m *made) { delete(m.memory, "/t/metadata/version-hint.text") }},

@@ -1,183 +1,219 @@
 package iceberg
 
 import (
-	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
 	"strings"
 
-	ice "github.com/apache/iceberg-go"
-
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// maxSchemaDepth limits the nesting of a schema's JSON, because the library parses each level again.
-const maxSchemaDepth = 200
-
-// The DuckDB types that need code of their own.
 const (
-	timestampTZ = "TIMESTAMP WITH TIME ZONE"
-	decimalForm = "DECIMAL(%d,%d)"
+	// maxDepth limits the nesting of types.
+	maxDepth = 100
+	// maxPrecision is the most digits that a decimal has.
+	maxPrecision = 38
+	timestampTZ  = "TIMESTAMP WITH TIME ZONE"
 )
 
-// primitives maps DuckDB's types to Iceberg's, but for decimals.
-var primitives = map[string]ice.Type{
-	"BOOLEAN": ice.BooleanType{}, "INTEGER": ice.Int32Type{}, "BIGINT": ice.Int64Type{},
-	"FLOAT": ice.Float32Type{}, "DOUBLE": ice.Float64Type{},
-	"DATE": ice.DateType{}, "TIME": ice.TimeType{},
-	"TIMESTAMP": ice.TimestampType{}, timestampTZ: ice.TimestampTzType{}, "TIMESTAMP_NS": ice.TimestampNsType{},
-	"VARCHAR": ice.StringType{}, "UUID": ice.UUIDType{}, "BLOB": ice.BinaryType{},
+// duckTypes maps Iceberg's primitive types to DuckDB's, but for those with parameters.
+var duckTypes = map[string]string{
+	"boolean": "BOOLEAN", "int": "INTEGER", "long": "BIGINT", "float": "FLOAT", "double": "DOUBLE", "date": "DATE", "time": "TIME",
+	"timestamp": "TIMESTAMP", "timestamptz": timestampTZ, "timestamp_ns": "TIMESTAMP_NS", "string": "VARCHAR", "uuid": "UUID", "binary": "BLOB",
 }
 
-// schema parses one of the table's schemas.
-func (m *metadata) schema(id int) (*ice.Schema, error) {
-	text := m.OnlySchema
-	if len(m.Schemas) > 0 {
-		text = nil
+// primitive is a type without parts.
+type primitive struct {
+	name             string // Iceberg's, without parameters; empty for any other type
+	precision, scale int    // of a decimal
+}
+
+// primitiveOf converts one of DuckDB's types.
+func primitiveOf(duck string) primitive {
+	t := primitive{name: "decimal"}
+	if _, err := fmt.Sscanf(duck, "DECIMAL(%d,%d)", &t.precision, &t.scale); err == nil && isBetween(0, t.scale, t.precision) && isBetween(1, t.precision, maxPrecision) {
+		return t
+	}
+	for name, known := range duckTypes {
+		if duck == known || duck == "TIMESTAMPTZ" && known == timestampTZ {
+			return primitive{name: name}
+		}
+	}
+	return primitive{}
+}
+
+func isBetween(least, n, most int) bool { return least <= n && n <= most }
+
+func (t primitive) isFloat() bool     { return t.name == "float" || t.name == "double" }
+func (t primitive) isTimestamp() bool { return strings.HasPrefix(t.name, "timestamp") }
+
+// schema is one of a table's schemas.
+type schema struct {
+	text    json.RawMessage
+	columns []lake.Field
+	fixed   string // a field of the type fixed, which is read as BLOB; empty if there is none
+
+	of     *metadata
+	stored map[int32][]string // the name mapping; nil if the table has none
+}
+
+// mappedField is a part of a name mapping, which gives field IDs to the columns of imported files.
+type mappedField struct {
+	ID     int32 `json:"field-id"`
+	Names  []string
+	Fields []mappedField
+}
+
+// schema reads a schema, and refuses what it doesn't support.
+func (m *metadata) schema(id int) (_ *schema, err error) {
+	s := &schema{of: m}
+	if len(m.Schemas) == 0 {
+		s.text = m.OnlySchema
 	}
 	for _, candidate := range m.Schemas {
 		var head struct {
 			ID int `json:"schema-id"`
 		}
 		if json.Unmarshal(candidate, &head) == nil && head.ID == id {
-			text = candidate
+			s.text = candidate
 		}
 	}
-	schema := new(ice.Schema)
-	return schema, decode(m.path, func() error {
-		switch {
-		case text == nil:
-			return fmt.Errorf("it lacks the schema %d", id)
-		case isDeeperThan(text, maxSchemaDepth):
-			return errors.New("its schema is nested too deeply")
-		}
-		return json.Unmarshal(text, schema)
-	})
-}
-
-func isDeeperThan(text []byte, limit int) bool {
-	for d, depth := json.NewDecoder(bytes.NewReader(text)), 0; depth <= limit; {
-		switch token, err := d.Token(); {
-		case err != nil:
-			return false
-		case token == json.Delim('{') || token == json.Delim('['):
-			depth++
-		case token == json.Delim('}') || token == json.Delim(']'):
-			depth--
-		}
+	var root object
+	if json.Unmarshal(s.text, &root) != nil {
+		return nil, damaged(m.path, fmt.Errorf("it lacks the schema %d", id))
 	}
-	return true
-}
-
-// columns returns the columns of a schema.
-func (m *metadata) columns(schemaID int) ([]lake.Field, error) {
-	schema, err := m.schema(schemaID)
-	if err != nil {
-		return nil, err
-	}
-	var mapping ice.NameMapping
-	var stored map[int][]string
 	if text, has := m.Properties["schema.name-mapping.default"]; has {
+		var mapping []mappedField
 		if err := json.Unmarshal([]byte(text), &mapping); err != nil {
 			return nil, damaged(m.path, fmt.Errorf("its name mapping: %w", err))
 		}
-		stored = map[int][]string{}
-		collectNames(mapping, stored)
+		s.stored = map[int32][]string{}
+		s.addNames(mapping)
 	}
-	return m.fields(schema.Fields(), "", stored)
+	s.columns, err = s.children(root, "", 0, map[int32]bool{})
+	return s, err
 }
 
-func collectNames(mapping []ice.MappedField, stored map[int][]string) {
+// column is a top-level field.
+type column struct {
+	name string
+	t    primitive
+}
+
+func (s *schema) column(id int32) (c column, exists bool) {
+	for _, f := range s.columns {
+		if f.ID == id {
+			return column{f.Name, primitiveOf(f.Type)}, true
+		}
+	}
+	return column{}, false
+}
+
+func (s *schema) addNames(mapping []mappedField) {
 	for _, f := range mapping {
-		stored[f.ID()] = f.Names
-		collectNames(f.Fields, stored)
+		s.stored[f.ID] = f.Names
+		s.addNames(f.Fields)
 	}
 }
 
-// fields converts columns, or the parts of a nested type. Stored is the name mapping, or nil if there is none.
-func (m *metadata) fields(fields []ice.NestedField, parent string, stored map[int][]string) ([]lake.Field, error) {
-	if len(fields) == 0 {
-		return nil, m.unsupported("a schema or a struct without fields", "add a field")
+// partsOf returns the parts of a nested type, each in the form of a struct's field.
+func partsOf(t object) (parts []any) {
+	part := func(name string) any {
+		return object{"name": name, "id": t[name+"-id"], "type": t[name], "required": name == "key" || t[name+"-required"] == true}
 	}
-	list := make([]lake.Field, len(fields))
-	for i, f := range fields {
-		name := parent + f.Name
-		if f.ID <= 0 || f.ID > math.MaxInt32 || f.Name == "" || f.Type == nil {
-			return nil, damaged(m.path, fmt.Errorf("the field %q lacks a name, a type or a valid ID", name))
-		}
-		if f.InitialDefault != nil {
-			return nil, m.unsupported(fmt.Sprintf("a default value for the column %q", name), "read it with Spark")
-		}
-		list[i] = lake.Field{Name: f.Name, Type: duckType(f.Type), Required: f.Required, ID: int32(f.ID), Stored: stored[f.ID]}
-		if stored != nil && len(list[i].Stored) == 0 {
-			list[i].Stored = []string{""} // a column with this field's name in an imported file is another field
-		}
-		if list[i].Type == "" {
-			return nil, m.unsupported(fmt.Sprintf("the type %s in the column %q", strings.ToUpper(f.Type.String()), name), "read it with Spark")
-		}
-		if nested, is := f.Type.(ice.NestedType); is {
-			var err error
-			if list[i].Children, err = m.fields(nested.Fields(), name+".", stored); err != nil {
-				return nil, err
-			}
-		}
+	switch t["type"] {
+	case "struct":
+		parts, _ = t["fields"].([]any)
+	case "list":
+		parts = []any{part("element")}
+	case "map":
+		parts = []any{part("key"), part("value")}
 	}
-	return list, nil
+	return parts
 }
 
-// duckType returns a type as lake.Field spells it, or "" if it is not supported.
-func duckType(t ice.Type) string {
-	switch t := t.(type) {
-	case ice.NestedType:
-		return strings.ToUpper(t.Type())
-	case ice.DecimalType:
-		return fmt.Sprintf(decimalForm, t.Precision(), t.Scale())
-	case ice.FixedType:
-		return "BLOB"
+// children converts the parts of a nested type. Taken has the IDs of the earlier fields.
+func (s *schema) children(t object, parent string, depth int, taken map[int32]bool) (list []lake.Field, err error) {
+	if depth > maxDepth {
+		return nil, damaged(s.of.path, errors.New("its schema is nested too deeply"))
 	}
-	for name, primitive := range primitives {
-		if primitive.Equals(t) {
-			return name
+	for _, part := range partsOf(t) {
+		given, _ := part.(object)
+		id, _ := given["id"].(float64)
+		name, _ := given["name"].(string)
+		if isValid := 1 <= id && id <= math.MaxInt32; !isValid || taken[int32(id)] || name == "" {
+			return nil, damaged(s.of.path, fmt.Errorf("the field %q lacks a name or an ID of its own", parent+name))
 		}
-	}
-	return ""
-}
-
-// icebergFields converts the columns of a table of version 2, or the parts of a nested type.
-func icebergFields(fields []lake.Field) ([]ice.NestedField, error) {
-	list := make([]ice.NestedField, len(fields))
-	for i, f := range fields {
-		parts, err := icebergFields(f.Children)
+		if given["initial-default"] != nil {
+			return nil, s.of.unsupported(fmt.Sprintf("a default value for the column %q", parent+name), "read it with Spark")
+		}
+		f := lake.Field{Name: name, Required: given["required"] == true, ID: int32(id), Stored: s.stored[int32(id)]}
+		if taken[f.ID] = true; s.stored != nil && len(f.Stored) == 0 {
+			f.Stored = []string{""} // a column of this name in an imported file is another field
+		}
+		if nested, isNested := given["type"].(object); isNested {
+			f.Type = strings.ToUpper(fmt.Sprint(nested["type"]))
+			f.Children, err = s.children(nested, parent+name+".", depth+1, taken)
+		} else {
+			f.Type, err = s.duckType(fmt.Sprint(given["type"]), parent+name)
+		}
 		if err != nil {
 			return nil, err
 		}
-		t := primitive(f.Type)
-		switch {
-		case f.Type == "STRUCT":
-			t = &ice.StructType{FieldList: parts}
-		case f.Type == "LIST" && len(parts) == 1:
-			t = &ice.ListType{ElementID: parts[0].ID, Element: parts[0].Type, ElementRequired: parts[0].Required}
-		case f.Type == "MAP" && len(parts) == 2:
-			t = &ice.MapType{KeyID: parts[0].ID, KeyType: parts[0].Type, ValueID: parts[1].ID, ValueType: parts[1].Type, ValueRequired: parts[1].Required}
-		case t == nil || f.Type == "TIMESTAMP_NS":
-			return nil, processor.Fatal("Iceberg lacks the type %s of the column %q: cast it, for example to BIGINT, TIMESTAMP or VARCHAR", f.Type, f.Name)
-		}
-		list[i] = ice.NestedField{ID: int(f.ID), Name: f.Name, Type: t, Required: f.Required}
+		list = append(list, f)
+	}
+	if len(list) == 0 {
+		return nil, s.of.unsupported(fmt.Sprintf("an empty struct or an unknown nested type in %q", parent), "read it with Spark")
 	}
 	return list, nil
 }
 
-// primitive returns Iceberg's type for one of DuckDB's, or nil.
-func primitive(duck string) ice.Type {
-	if duck == "TIMESTAMPTZ" {
-		duck = timestampTZ
+func (s *schema) duckType(name, column string) (string, error) {
+	duck := strings.ToUpper(strings.ReplaceAll(name, " ", ""))
+	switch {
+	case duckTypes[name] != "":
+		return duckTypes[name], nil
+	case strings.HasPrefix(name, "fixed["):
+		s.fixed = column
+		return "BLOB", nil
 	}
-	var precision, scale int
-	if _, err := fmt.Sscanf(duck, decimalForm, &precision, &scale); err == nil {
-		return ice.DecimalTypeOf(precision, scale)
+	if t := primitiveOf(duck); t.name == "decimal" {
+		return fmt.Sprintf("DECIMAL(%d,%d)", t.precision, t.scale), nil
 	}
-	return primitives[duck]
+	return "", s.of.unsupported(fmt.Sprintf("the type %.40q in the column %q", duck, column), "read it with Spark")
+}
+
+// structOf returns the schema of a table of version 2 with some columns.
+func structOf(columns []lake.Field) (object, error) {
+	t, err := typeOf(lake.Field{Type: "STRUCT", Children: columns})
+	root, _ := t.(object)
+	return root, err
+}
+
+func typeOf(f lake.Field) (any, error) {
+	var parts []object
+	for _, child := range f.Children {
+		t, err := typeOf(child)
+		if err != nil {
+			return nil, err
+		}
+		parts = append(parts, object{"id": child.ID, "name": child.Name, "required": child.Required, "type": t})
+	}
+	switch t := primitiveOf(f.Type); {
+	case f.Type == "STRUCT":
+		return object{"type": "struct", "fields": parts}, nil
+	case f.Type == "LIST" && len(parts) == 1:
+		return object{"type": "list", "element-id": parts[0]["id"], "element": parts[0]["type"], "element-required": parts[0]["required"]}, nil
+	case f.Type == "MAP" && len(parts) == 2:
+		key, value := parts[0], parts[1]
+		return object{"type": "map", "key-id": key["id"], "key": key["type"], "value-id": value["id"], "value": value["type"], "value-required": value["required"]}, nil
+	case t.name == "decimal":
+		return fmt.Sprintf("decimal(%d, %d)", t.precision, t.scale), nil
+	case t.name != "" && t.name != "timestamp_ns":
+		return t.name, nil
+	}
+	return nil, processor.Fatal("Iceberg lacks the type %s of the column %q: cast it, for example to BIGINT, TIMESTAMP or VARCHAR", f.Type, f.Name)
 }

@@ -1,8 +1,8 @@
 // Package iceberg reads Apache Iceberg tables of versions 1 to 3, and appends to them through a REST catalog.
 // It decides which files and rows belong to a snapshot, and reads no data file.
 //
-// It uses only the root package of iceberg-go, for schemas and manifests. The packages table and catalog would
-// add 130 ms to every start of the program.
+// It reads and writes manifests with an Avro library. Only its tests use iceberg-go, whose root package alone adds
+// 4 to 7 ms to every start of the program.
 package iceberg
 
 import (
@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	// maxFileBytes limits a metadata file, a manifest list, a manifest and a deletion vector.
+	// maxFileBytes limits a metadata file, a manifest list and a manifest.
 	maxFileBytes = 256 << 20
 	// maxHintLag limits how many versions are newer than the one in version-hint.text.
 	maxHintLag = 1000
@@ -205,18 +205,11 @@ func readFile(ctx context.Context, storage lake.Storage, path string) ([]byte, e
 		return nil, err
 	}
 	defer file.Close()
-	return readRange(file, path, 0, file.Size())
-}
-
-func readRange(file lake.Opened, path string, offset, length int64) ([]byte, error) {
-	if offset < 0 || length < 0 || length > file.Size()-offset {
-		return nil, damaged(path, fmt.Errorf("it has no %d bytes at offset %d", length, offset))
-	}
-	if length > maxFileBytes {
+	if file.Size() > maxFileBytes {
 		return nil, processor.Fatal("%s: Iceberg metadata of more than %d MiB in one file is not supported", path, maxFileBytes>>20)
 	}
-	content := make([]byte, length)
-	_, err := io.ReadFull(io.NewSectionReader(file, offset, length), content)
+	content := make([]byte, file.Size())
+	_, err = io.ReadFull(io.NewSectionReader(file, 0, file.Size()), content)
 	return content, err
 }
 

@@ -1,19 +1,22 @@
 package iceberg
 
 import (
+	"bytes"
+	"cmp"
 	"encoding/binary"
+	"encoding/hex"
 	"fmt"
 	"math"
 	"math/big"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
-
-	"github.com/apache/arrow-go/v18/arrow/decimal128"
-	ice "github.com/apache/iceberg-go"
-	"github.com/google/uuid"
 )
+
+// A value has the Go type of its form in Avro: bool, int32, int64, float32, float64, string, []byte, or nil. Its
+// column may have been widened since it was written, so a long can be an int32, and so can a timestamp that was a date.
 
 const (
 	secondsPerDay   = 24 * 60 * 60
@@ -23,207 +26,253 @@ const (
 	maxBoundBytes = 1024
 )
 
-// plain returns a partition value in the one form that all writers' spellings of it share, also after its
-// column was widened: nil, bool, int64, float64, string, []byte, or *big.Int for an unscaled decimal.
-func plain(value any) any {
-	switch v := value.(type) {
-	case int32:
-		return int64(v)
-	case ice.Date:
-		return int64(v)
-	case ice.Time:
-		return int64(v)
-	case ice.Timestamp:
-		return int64(v)
-	case ice.TimestampNano:
-		return int64(v)
-	case float32:
-		return float64(v)
-	case ice.DecimalLiteral:
-		return v.Val.BigInt()
-	case uuid.UUID:
-		return v[:]
-	}
-	return value
-}
-
-// partitionText returns a partition value as text that DuckDB casts to the column's type.
-func partitionText(t ice.Type, value any) (text string, ok bool) {
-	if _, isDate := value.(ice.Date); isDate && isTimestamp(t) { // the column was widened
-		t = ice.DateType{}
-	}
-	return textOf(t, plain(value))
-}
-
-func isTimestamp(t ice.Type) bool {
-	return t == ice.TimestampType{} || t == ice.TimestampTzType{} || t == ice.TimestampNsType{}
-}
-
-// textOf returns a plain value as text that DuckDB casts to a type. It fails if the value is not of that type.
-func textOf(t ice.Type, value any) (text string, ok bool) {
+// text returns a value as text that DuckDB casts to the type. It fails if the value is not of that type.
+func (t primitive) text(value any) (text string, ok bool) {
 	switch v := value.(type) {
 	case bool:
-		return strconv.FormatBool(v), t == ice.BooleanType{}
+		return strconv.FormatBool(v), t.name == "boolean"
+	case int32:
+		if t.name == "date" || t.isTimestamp() {
+			return time.Unix(int64(v)*secondsPerDay, 0).UTC().Format(time.DateOnly), true
+		}
+		return strconv.Itoa(int(v)), t.name == "int" || t.name == "long"
 	case int64:
-		return integerText(t, v)
+		return t.longText(v)
+	case float32:
+		return t.text(float64(v))
 	case float64:
-		return strconv.FormatFloat(v, 'g', -1, 64), isFloat(t)
+		return strconv.FormatFloat(v, 'g', -1, 64), t.isFloat()
 	case string:
-		return v, t == ice.StringType{} && utf8.ValidString(v)
-	case *big.Int:
-		d, isDecimal := t.(ice.DecimalType)
-		return new(big.Rat).SetFrac(v, powerOfTen(d.Scale())).FloatString(d.Scale()), isDecimal
+		return v, t.name == "string" && utf8.ValidString(v)
 	case []byte:
-		if id, err := uuid.FromBytes(v); t == (ice.UUIDType{}) {
-			return id.String(), err == nil
-		}
-		var escaped strings.Builder
-		for _, b := range v {
-			fmt.Fprintf(&escaped, `\x%02X`, b)
-		}
-		return escaped.String(), t == ice.BinaryType{}
+		return t.bytesText(v)
 	}
 	return "", false
 }
 
-func isFloat(t ice.Type) bool { return t == ice.Float32Type{} || t == ice.Float64Type{} }
-
-func powerOfTen(n int) *big.Int { return new(big.Int).Exp(big.NewInt(10), big.NewInt(int64(n)), nil) }
-
-// integerText formats the types that Iceberg stores as integers.
-func integerText(t ice.Type, n int64) (text string, ok bool) {
-	switch t.(type) {
-	case ice.Int32Type:
-		return strconv.FormatInt(n, 10), n == int64(int32(n))
-	case ice.Int64Type:
+func (t primitive) longText(n int64) (text string, ok bool) {
+	switch t.name {
+	case "long":
 		return strconv.FormatInt(n, 10), true
-	case ice.DateType:
-		return time.Unix(n*secondsPerDay, 0).UTC().Format(time.DateOnly), n == int64(int32(n))
-	case ice.TimeType:
+	case "time":
 		return time.UnixMicro(n).UTC().Format(timeLayout), 0 <= n && n < secondsPerDay*1e6
-	case ice.TimestampType:
+	case "timestamp":
 		return time.UnixMicro(n).UTC().Format(timestampLayout), true
-	case ice.TimestampTzType:
-		return time.UnixMicro(n).UTC().Format(timestampLayout) + "+00", true
-	case ice.TimestampNsType:
+	case "timestamptz":
+		return time.UnixMicro(n).UTC().Format(timestampLayout + "+00"), true
+	case "timestamp_ns":
 		return time.Unix(0, n).UTC().Format(timestampLayout), true
 	}
 	return "", false
 }
 
-// decodeBound returns the plain value of a lower or upper bound, or nil if it is missing or of no use. A bound
-// keeps the width that its column had when the file was written. UUIDs have none: writers disagree on their order.
-func decodeBound(t ice.Type, b []byte) any {
-	if len(b) == 0 || len(b) > maxBoundBytes {
-		return nil
-	}
-	switch t.(type) {
-	case ice.StringType:
-		return string(b)
-	case ice.BooleanType:
-		return b[0] != 0
-	case ice.DecimalType:
+func (t primitive) bytesText(b []byte) (text string, ok bool) {
+	switch {
+	case t.name == "decimal" && isBetween(1, len(b), 16): // in two's complement
 		n := new(big.Int).SetBytes(b)
 		if b[0] >= 0x80 {
-			n.Sub(n, new(big.Int).Lsh(big.NewInt(1), uint(8*len(b))))
+			n.Sub(n, powerOf(256, len(b)))
 		}
-		return n
-	case ice.UUIDType, ice.BinaryType, nil:
-		return nil
+		return new(big.Rat).SetFrac(n, powerOf(10, t.scale)).FloatString(t.scale), n.CmpAbs(powerOf(10, t.precision)) < 0
+	case t.name == "uuid" && len(b) == 16:
+		return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:]), true
 	}
+	var escaped strings.Builder
+	for _, c := range b {
+		fmt.Fprintf(&escaped, `\x%02X`, c)
+	}
+	return escaped.String(), t.name == "binary"
+}
+
+func powerOf(base int64, n int) *big.Int {
+	return new(big.Int).Exp(big.NewInt(base), big.NewInt(int64(n)), nil)
+}
+
+// parse reads a value as DuckDB prints it.
+func (t primitive) parse(text string) (any, error) {
+	switch t.name {
+	case "boolean":
+		return strconv.ParseBool(text)
+	case "int":
+		n, err := strconv.ParseInt(text, 10, 32)
+		return int32(n), err
+	case "long":
+		return strconv.ParseInt(text, 10, 64)
+	case "float":
+		f, err := strconv.ParseFloat(text, 32)
+		return float32(f), err
+	case "double":
+		return strconv.ParseFloat(text, 64)
+	case "date":
+		day, err := time.Parse(time.DateOnly, text)
+		return int32(day.Unix() / secondsPerDay), err
+	case "time":
+		at, err := time.Parse(timestampLayout, "1970-01-01 "+text)
+		return at.UnixMicro(), err
+	case "timestamp", "timestamptz":
+		for _, zone := range []string{"", "Z07", "Z07:00", "Z07:00:00"} {
+			if at, err := time.Parse(timestampLayout+zone, strings.Replace(text, "T", " ", 1)); err == nil {
+				return at.UnixMicro(), nil
+			}
+		}
+	case "decimal":
+		n, ok := new(big.Rat).SetString(text)
+		if ok && n.Mul(n, new(big.Rat).SetInt(powerOf(10, t.scale))).IsInt() && n.Num().CmpAbs(powerOf(10, t.precision)) < 0 {
+			return new(big.Int).Mod(n.Num(), powerOf(256, t.decimalBytes())).FillBytes(make([]byte, t.decimalBytes())), nil
+		}
+	case "string":
+		return text, nil
+	case "uuid":
+		return hex.DecodeString(strings.ReplaceAll(text, "-", ""))
+	case "binary":
+		unquoted, err := strconv.Unquote(`"` + strings.ReplaceAll(text, `"`, `\x22`) + `"`)
+		return []byte(unquoted), err
+	}
+	return nil, fmt.Errorf("%q is not a value of Iceberg's type %s", text, t.name)
+}
+
+// decimalBytes returns the size of a decimal in Avro: the fewest bytes that hold its digits and a sign.
+func (t primitive) decimalBytes() int { return powerOf(10, t.precision).BitLen()/8 + 1 }
+
+// shortest removes the bytes that only repeat the sign of a number in two's complement.
+func shortest(b []byte) []byte {
+	for len(b) > 1 && int8(b[0]) == int8(b[1])>>7 {
+		b = b[1:]
+	}
+	return b
+}
+
+// encode returns a value as a bound.
+func (t primitive) encode(value any) []byte {
+	switch v := value.(type) {
+	case string:
+		return []byte(v)
+	case []byte:
+		if t.name == "decimal" {
+			return shortest(v)
+		}
+		return v
+	}
+	encoded, _ := binary.Append(nil, binary.LittleEndian, value) // the other types have a fixed size
+	return encoded
+}
+
+// decode returns the value of a bound, or nil if it is of no use. UUIDs have none: writers disagree on their order.
+func (t primitive) decode(b []byte) any {
 	switch {
-	case len(b) == 4 && isFloat(t):
-		return float64(math.Float32frombits(binary.LittleEndian.Uint32(b)))
-	case len(b) == 8 && isFloat(t):
+	case !isBetween(1, len(b), maxBoundBytes) || t.name == "uuid" || t.name == "binary":
+		return nil
+	case t.name == "string":
+		return string(b)
+	case t.name == "decimal":
+		return b
+	case len(b) == 1:
+		return b[0] != 0
+	case len(b) == 4 && t.isFloat():
+		return math.Float32frombits(binary.LittleEndian.Uint32(b))
+	case len(b) == 8 && t.isFloat():
 		return math.Float64frombits(binary.LittleEndian.Uint64(b))
-	case len(b) == 4 && !isTimestamp(t):
-		return int64(int32(binary.LittleEndian.Uint32(b)))
+	case len(b) == 4:
+		return int32(binary.LittleEndian.Uint32(b))
 	case len(b) == 8:
 		return int64(binary.LittleEndian.Uint64(b))
 	}
 	return nil
 }
 
-// boundText returns a plain value as a bound, or nil unless DuckDB is sure to read it as the same value.
-func boundText(t ice.Type, value any) *string {
-	text, ok := textOf(t, value)
-	if f, is := value.(float64); !ok || is && math.IsNaN(f) || strings.Contains(text, "\x00") {
+// bound returns a value as a bound of lake.File, or nil unless DuckDB is sure to read it as the same value.
+func (t primitive) bound(value any) *string {
+	text, ok := t.text(value)
+	hasOddYear := (t.isTimestamp() || t.name == "date") && strings.IndexByte(text, '-') != len("2006")
+	if isUnsure := isNaN(value) || hasOddYear || strings.Contains(text, "\x00"); !ok || isUnsure {
 		return nil
-	}
-	if isTimestamp(t) || t == (ice.DateType{}) {
-		if hasFourDigitYear := strings.IndexByte(text, '-') == 4; !hasFourDigitYear {
-			return nil
-		}
 	}
 	return &text
 }
 
-// transformBounds returns plain values that enclose a column in a partition, or nil for an unknown side.
-func transformBounds(transform ice.Transform, t ice.Type, value any) (lower, upper any) {
-	n, isInteger := value.(int64)
-	if truncate, is := transform.(ice.TruncateTransform); is {
+// transformBounds returns values that enclose a column in a partition, or nil for an unknown side.
+func (t primitive) transformBounds(transform string, value any) (lower, upper any) {
+	if width, isTruncate := strings.CutPrefix(transform, "truncate["); isTruncate {
+		n, err := strconv.ParseInt(strings.TrimSuffix(width, "]"), 10, 32)
+		if err != nil || n < 1 {
+			return nil, nil
+		}
 		// Truncating the smallest integers overflows, and gives a partition near the largest ones.
-		last := n + int64(truncate.Width) - 1
-		if overflows := last < n || t == (ice.Int32Type{}) && last > math.MaxInt32; isInteger && !overflows {
-			return n, last
-		} else if t == (ice.StringType{}) {
-			return value, nil
+		switch v := value.(type) {
+		case int32:
+			if last := v + int32(n-1); last >= v {
+				return v, last
+			}
+		case int64:
+			if last := v + n - 1; last >= v {
+				return v, last
+			}
+		case string:
+			return v, nil
 		}
 		return nil, nil
 	}
 	// Writers before Iceberg 0.11 put times before 1970 one partition too late, which can be partition 0.
-	if !isInteger || n <= 0 || n > 1<<26 {
-		return nil, nil
-	}
+	n, _ := value.(int32)
 	start, end := periodStart(transform, int(n)), periodStart(transform, int(n)+1)
 	switch {
-	case start.IsZero() || end.Year() > 9999:
-	case t == ice.DateType{}:
-		return start.Unix() / secondsPerDay, (end.Unix() - 1) / secondsPerDay
-	case t == ice.TimestampType{} || t == ice.TimestampTzType{}:
+	case n <= 0 || start.IsZero() || end.Year() > 9999:
+	case t.name == "date":
+		return int32(start.Unix() / secondsPerDay), int32((end.Unix() - 1) / secondsPerDay)
+	case t.name == "timestamp" || t.name == "timestamptz":
 		return start.UnixMicro(), end.UnixMicro() - 1
 	}
 	return nil, nil
 }
 
 // periodStart returns the start of the nth year, month, day or hour since 1970, or zero for other transforms.
-func periodStart(transform ice.Transform, n int) time.Time {
+func periodStart(transform string, n int) time.Time {
 	epoch := time.Unix(0, 0).UTC()
-	switch transform.(type) {
-	case ice.YearTransform:
+	switch transform {
+	case "year":
 		return epoch.AddDate(n, 0, 0)
-	case ice.MonthTransform:
+	case "month":
 		return epoch.AddDate(0, n, 0)
-	case ice.DayTransform:
+	case "day":
 		return epoch.AddDate(0, 0, n)
-	case ice.HourTransform:
+	case "hour":
 		return time.Unix(int64(n)*60*60, 0).UTC()
 	}
 	return time.Time{}
 }
 
-// parseValue reads a value as DuckDB prints it.
-func parseValue(t ice.Type, text string) (ice.Literal, error) {
-	switch t := t.(type) {
-	case ice.TimestampType, ice.TimestampTzType:
-		for _, zone := range []string{"", "Z07", "Z07:00", "Z07:00:00"} {
-			if at, err := time.Parse(timestampLayout+zone, strings.Replace(text, "T", " ", 1)); err == nil {
-				return ice.TimestampLiteral(at.UnixMicro()), nil
-			}
-		}
-		return nil, fmt.Errorf("%q is not a time in the years 1 to 9999", text)
-	case ice.DecimalType:
-		n, ok := new(big.Rat).SetString(text)
-		if !ok || !n.Mul(n, new(big.Rat).SetInt(powerOfTen(t.Scale()))).IsInt() || n.Num().CmpAbs(powerOfTen(t.Precision())) >= 0 {
-			return nil, fmt.Errorf("%q is not a %s", text, t)
-		}
-		return ice.DecimalLiteral{Val: decimal128.FromBigInt(n.Num()), Scale: t.Scale()}, nil
-	case ice.BinaryType:
-		bytes, err := strconv.Unquote(`"` + strings.ReplaceAll(text, `"`, `\x22`) + `"`)
-		return ice.BinaryLiteral(bytes), err
-	case ice.Int32Type:
-		n, err := strconv.ParseInt(text, 10, 32)
-		return ice.Int32Literal(n), err
+func isNaN(value any) bool {
+	narrow, _ := value.(float32)
+	wide, _ := value.(float64)
+	return math.IsNaN(float64(narrow)) || math.IsNaN(wide)
+}
+
+// span encloses the values of a partition field. Other engines skip a manifest by it.
+func (t primitive) span(values []any) partitionSpan {
+	s := partitionSpan{HasNull: slices.ContainsFunc(values, isNull), HasNaN: new(slices.ContainsFunc(values, isNaN))}
+	if values = slices.DeleteFunc(slices.DeleteFunc(values, isNull), isNaN); len(values) > 0 {
+		s.Lower, s.Upper = new(t.encode(slices.MinFunc(values, t.compare))), new(t.encode(slices.MaxFunc(values, t.compare)))
 	}
-	return ice.StringLiteral(text).To(t)
+	return s
+}
+
+func isNull(value any) bool { return value == nil }
+
+// compare orders two results of parse as Iceberg does.
+func (t primitive) compare(a, b any) int {
+	switch a := a.(type) {
+	case int32:
+		return cmp.Compare(a, b.(int32))
+	case int64:
+		return cmp.Compare(a, b.(int64))
+	case float32:
+		return t.compare(float64(a), float64(b.(float32)))
+	case float64: // -0 comes before 0
+		return cmp.Or(cmp.Compare(a, b.(float64)), cmp.Compare(math.Copysign(1, a), math.Copysign(1, b.(float64))))
+	case []byte:
+		if t.name == "decimal" { // both have the same size
+			return cmp.Or(cmp.Compare(int8(a[0]), int8(b.([]byte)[0])), bytes.Compare(a, b.([]byte)))
+		}
+	}
+	return bytes.Compare(t.encode(a), t.encode(b))
 }

@@ -1,0 +1,19 @@
+//go:build linux && cgo
+
+package tables
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+// The even seed begins with version 1 of the format, and the odd one with version 2.
+func TestIcebergHistoriesAgreeWithPyiceberg(t *testing.T) {
+	u := newUser(t)
+	self, err := os.Executable()
+	u.check(err)
+	script, err := filepath.Abs("testdata/iceberg_history.py")
+	u.check(err)
+	u.succeed(u.program("python3", script, self, "2", "3"))
+}

@@ -37,6 +37,14 @@ func Prefix(name string) string {
 	return fmt.Sprintf("bk%.5x", sha256.Sum256([]byte(name)))
 }
 
+// PrefixOf returns the Prefix that a bookmark's ID begins with.
+func PrefixOf(id string) string {
+	if strings.HasPrefix(id, unnamedPrefix) {
+		return unnamedPrefix
+	}
+	return id[:min(len(id), len(Prefix("any")))]
+}
+
 // NamedID returns the ID of a user's bookmark with a name.
 func NamedID(owner, name string) string {
 	return fmt.Sprintf("%s%.4x", Prefix(name), sha256.Sum256([]byte(owner)))

@@ -97,7 +97,7 @@ func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
 	formats := output.Formats()
 	names := strings.Join(formats, ", ")
 	if formats = append(formats, further...); len(further) > 0 {
-		names += ", compressed text such as csv.gz and json.zst, or files for a file from each record's path and content"
+		names += ", compressed text such as csv.gz and json.zst, delta for a table in a folder, or files for a file from each record's path and content"
 	}
 	cmd.Flags().Var(settings.Func("format", func(s string) error {
 		if *format = s; s != "" && !slices.Contains(formats, s) {

@@ -1,6 +1,10 @@
 package formats
 
-import "strings"
+import (
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
 
 // Text selects the text formats.
 func Text(r *Row) bool { return r.Text }
@@ -8,8 +12,11 @@ func Text(r *Row) bool { return r.Text }
 // Piped selects the formats of programs.
 func Piped(r *Row) bool { return r.Piped }
 
-// Writable selects the formats of results.
-func Writable(r *Row) bool { return !r.InputOnly }
+// Lake selects the formats of tables, which are folders with a log.
+func Lake(r *Row) bool { return r.ID == pb.Format_FORMAT_DELTA || r.ID == pb.Format_FORMAT_ICEBERG }
+
+// Writable selects the formats of results that can be one file.
+func Writable(r *Row) bool { return !r.InputOnly && !Lake(r) }
 
 // WritesColumns selects the formats of results that keep their columns.
 func WritesColumns(r *Row) bool { return Writable(r) && r.HasColumns() }

@@ -24,6 +24,7 @@ func (c *checker) rules(spec *pb.JobSpec) {
 	c.streaming(spec)
 	c.postgres(spec)
 	c.ifExists(spec)
+	c.table(spec)
 	c.incremental(spec)
 	c.ifChanged(spec)
 	c.stageLabels(spec)
@@ -136,8 +137,8 @@ func (c *checker) urls(spec *pb.JobSpec) {
 	check("source.folder", spec.GetSource().GetFolder())
 	if folder := spec.GetSink().GetFiles().GetFolder(); location.Of(folder).IsWeb() {
 		c.add("sink.files.folder", "is on a web server, which can only be read", "a folder, s3://, gs:// or az://; or sink.webhook in a job file, to send each row")
-	} else {
-		c.url("sink.files.folder", folder)
+	} else if err := location.CheckTable(folder); err != nil {
+		c.add("sink.files.folder", "is "+quoted(location.Redacted(folder)), err.Error())
 	}
 }
 

@@ -173,6 +173,8 @@ func (c *checker) fileTypes(files *pb.FileSink) {
 	}
 	if f := files.GetDefaultFormat(); formats.Of(f).InputOnly {
 		c.add("sink.files.default_format", "is "+ShortName(f)+", which is only for input", formats.Names(formats.Writable).Or())
+	} else if formats.Lake(formats.Of(f)) {
+		c.add("sink.files.default_format", "is "+ShortName(f)+", which only sink.format can be", formats.Names(formats.Writable).Or())
 	}
 	for _, other := range []presence{{"sink.files.extension", ext != ""}, {"sink.files.compression", compression != 0}} {
 		c.exclusive("keep one; a name such as {stem}.csv.gz sets the format and the compression", other, presence{"sink.files.name", files.GetName() != ""})

@@ -22,6 +22,8 @@ var (
 	appendFiles    = setBy("sink.files.if_exists", "append", "append", "true")
 	overwriteFiles = setBy("sink.files.if_exists", "overwrite", "overwrite", "true")
 	okExit         = setBy("stages[].command_options.ok_exit", "[0, 1]", "ok-exit", "0,1")
+
+	overwritePartitions = setBy("sink.files.if_exists", "overwrite_partitions", "overwrite-partitions", "true")
 )
 
 // The guesses about the input.
@@ -404,13 +406,19 @@ var (
 			"or use $2, which deletes all its rows; a job that has --incremental from its first run adds only new input",
 		setBy("sink.postgres.if_exists", "append", "append", "true"),
 		deleting(setBy("sink.postgres.if_exists", "overwrite", "overwrite", "true")))
+	DeltaNotEmpty = row("delta_not_empty", Error,
+		"the table $name is not empty: add the whole result to its rows with $1, or use $2, which deletes all its rows, "+
+			"or $3, which deletes only the partitions that the result has rows for",
+		appendFiles, deleting(overwriteFiles), deleting(overwritePartitions))
+	IcebergNotEmpty = row("iceberg_not_empty", Error,
+		"the table $name is not empty: add the whole result to its rows with $1, or choose another $2", appendFiles, otherFolder)
 	OutputNotEmpty = row("output_not_empty", Error,
 		"the output folder $folder is not empty (it holds $held): choose another $1, add the whole result to its files with $2, "+
 			"or use $3, which deletes them", otherFolder, appendFiles, deleting(overwriteFiles))
 	OutputHasPartitions = row("output_has_partitions", Error,
 		"the output folder $folder is not empty (it holds $held): choose another $1, use $2, which deletes only the partitions that "+
 			"the result has rows for, or add rows that are new with $3",
-		otherFolder, deleting(setBy("sink.files.if_exists", "overwrite_partitions", "overwrite-partitions", "true")), appendFiles)
+		otherFolder, deleting(overwritePartitions), appendFiles)
 	OutputOfEarlierRun = row("output_of_earlier_run", Error,
 		"$output is not empty: choose another $1, use --append if all of this input is new to it, "+
 			"or run once with $2, which deletes all its rows and builds it from this input; "+
@@ -419,8 +427,8 @@ var (
 	OutputDiffers = row("output_differs", Error,
 		"the result doesn't fit the files in the output folder: $reason, or choose another $1", otherFolder)
 	OutputManaged = row("output_managed", Error,
-		"$folder is $table, whose readers would miss new files and fail on deleted ones: choose another $1, "+
-			"and load the result with that table's own tools", otherFolder)
+		"$folder is $table, whose readers would miss new files and fail on deleted ones: choose another $1; "+
+			"Millrace writes a Delta table by the name of its own folder, and an Iceberg table as iceberg://HOST/NAMESPACE/TABLE", otherFolder)
 )
 
 // The refusals to go on with a job.

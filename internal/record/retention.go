@@ -147,15 +147,14 @@ func (r *Record) discardOutput(ctx context.Context, stored *coordinator.Stored) 
 		job.Spec.Sink, job.Retry = stored.Staging()
 	}
 	if r.Folder != "" {
-		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: r.Folder}}
+		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: r.Folder}, Format: job.Spec.Sink.GetFormat()}
 	}
-	to := target.Staging(nil, nil, job)
-	if to == nil || r.Job.GetFollows() || r.leftPendingCommit(ctx) {
+	if target.Staging(nil, nil, job) == nil || r.Job.GetFollows() || r.leftPendingCommit(ctx) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, discardWithin)
 	defer cancel()
-	return to.Discard(ctx)
+	return target.Discard(ctx, nil, nil, job)
 }
 
 // measure sets SizeBytes.

@@ -142,10 +142,10 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	}
 	discarded := map[uint32]bool{}
 	for _, c := range contexts {
-		if to := target.Staging(r.Roots, r.Network, c); to != nil && !discarded[c.GetRetry()] {
+		if !discarded[c.GetRetry()] {
 			discarded[c.GetRetry()] = true
 			// A job that never got past planning has usually failed on the same error.
-			if failed := to.Discard(context.Background()); len(contexts) > 1 || c.GetStage() != nil {
+			if failed := target.Discard(context.Background(), r.Roots, r.Network, c); len(contexts) > 1 || c.GetStage() != nil {
 				err = errors.Join(err, failed)
 			}
 		}

@@ -70,14 +70,17 @@ var copyOptions = strings.Fields("format header delimiter compression row_group_
 // fixedCopyOptions have only one supported value.
 var fixedCopyOptions = map[string]string{"quote": `"`, "escape": `"`, "null": "", "nullstr": "", "array": "false", "write_partition_columns": "false"}
 
+// copies selects the formats that COPY writes.
+func copies(r *formats.Row) bool { return formats.WritesColumns(r) || formats.Lake(r) }
+
 // set applies an option. Its error continues "the option NAME".
 func (c *copyTarget) set(v script.Value) (err error) {
 	var yes bool
 	switch v.Name {
 	case "format":
 		n, known := jobspec.ParseEnum(c.format.Descriptor(), strings.ToLower(v.Text))
-		if c.format = pb.Format(n); !known || !formats.WritesColumns(formats.Of(c.format)) {
-			return fmt.Errorf("is %q: write %s", v.Text, formats.Names(formats.WritesColumns).Or())
+		if c.format = pb.Format(n); !known || !copies(formats.Of(c.format)) {
+			return fmt.Errorf("is %q: write %s", v.Text, formats.Names(copies).Or())
 		}
 	case "header":
 		yes, err = v.Bool()
@@ -168,7 +171,9 @@ func (c *copyTarget) apply(job *Job) error {
 }
 
 // asksForFolder reports whether an option makes the path a folder.
-func (c *copyTarget) asksForFolder() bool { return c.perThread || len(c.partitionBy) > 0 }
+func (c *copyTarget) asksForFolder() bool {
+	return c.perThread || len(c.partitionBy) > 0 || formats.Lake(formats.Of(c.format))
+}
 
 func (c *copyTarget) isFolder() bool {
 	return c.asksForFolder() || endsAsFolder(c.path) || strings.HasPrefix(filepath.Base(c.path), "*.")

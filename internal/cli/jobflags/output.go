@@ -25,7 +25,7 @@ func endsAsFolder(path string) bool {
 
 // isFileName reports whether a value of --output names a file and not a folder.
 func isFileName(path string) bool {
-	if endsAsFolder(path) {
+	if endsAsFolder(path) || location.IsCatalog(path) {
 		return false
 	}
 	if info, err := os.Stat(path); err == nil && info.IsDir() {

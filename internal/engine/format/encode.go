@@ -39,6 +39,8 @@ type EncoderOptions struct {
 	Escape byte
 	// Existing has the columns that the records are converted to; nil to keep their own.
 	Existing *workpb.ExistingFiles
+	// KeepsPartitions stores the partition columns in the files too.
+	KeepsPartitions bool
 	// ArrowFile selects the Arrow IPC file format instead of the stream format.
 	ArrowFile bool
 	// Threads is how many row groups of Parquet are encoded in the background at a time.

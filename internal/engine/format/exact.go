@@ -115,7 +115,7 @@ func mayConvert(from, to arrow.Field) bool {
 func convertExactly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	ctx := context.Background()
 	switch {
-	case FieldType(from) == FieldType(to) && !hasOtherUnit(to):
+	case FieldType(from) == FieldType(to) && !hasOtherUnit(to) && !AnyField(from, hasOtherUnit):
 		return Cast(ctx, col, to.Type)
 	case col.NullN() == col.Len():
 		return nullsOf(to.Type, col.Len()), nil
@@ -131,12 +131,45 @@ func convertExactly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) 
 		return convertNumbers(col, to.Type)
 	}
 	converted, err := Cast(ctx, col, to.Type)
-	if isTime := isLocalTime(to.Type) || hasOtherUnit(to); err != nil || !isTime {
+	if isTime := isLocalTime(to.Type) || hasOtherUnit(to) || hasOtherUnit(from); err != nil || !isTime {
 		return converted, err
 	}
 	before, after := Times(col), Times(converted)
 	return unlessChanged(col, converted, func(row int) bool { return before(row).Equal(after(row)) })
 }
+
+// Plain returns a field whose lists are of Arrow's ordinary kind, and whose JSON and categories are plain texts.
+func Plain(f arrow.Field) arrow.Field {
+	return MapField(f, func(f arrow.Field) arrow.Field {
+		if t, ok := f.Type.(*arrow.DictionaryType); ok {
+			f.Type = t.ValueType
+		}
+		if kind := kindOf(FieldType(f)); kind == "JSON" || kind == "ENUM" {
+			f.Type, f.Metadata = arrow.BinaryTypes.String, arrow.Metadata{}
+		} else if list, ok := f.Type.(arrow.ListLikeType); ok && f.Type.ID() != arrow.MAP {
+			f.Type, f.Metadata = arrow.ListOfField(list.ElemField()), arrow.Metadata{}
+		}
+		return f
+	})
+}
+
+// MayConvert reports whether Convert can succeed for any value but NULL.
+func MayConvert(from, to arrow.Field) bool { return mayConvert(Plain(from), to) }
+
+// Convert converts values to exactly the type of a Plain field, or fails for one that would change. It matches the
+// members of structs by name, and drops those that the field lacks. The caller releases the result.
+func Convert(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
+	from = Plain(from)
+	plain, err := Cast(context.Background(), col, from.Type)
+	if err != nil {
+		return nil, err
+	}
+	defer plain.Release()
+	return convertExactly(plain, from, to)
+}
+
+// ChildrenOf returns the members of a struct, the key and the value of a map, or the element of a list.
+func ChildrenOf(f arrow.Field) []arrow.Field { return childrenOf(f.Type) }
 
 func nullsOf(t arrow.DataType, rows int) arrow.Array {
 	b := array.NewBuilder(memory.DefaultAllocator, t)

@@ -84,7 +84,7 @@ func (p *planner) commitNow(ctx context.Context) error {
 	}
 	err := p.bookmark.Save(ctx)
 	if err == nil {
-		err = p.bookmarks().CommitEmpty(ctx, p.job, p.plan.Bookmark)
+		err = p.bookmarks().CommitEmpty(ctx, p.plannedJob(), p.plan.Bookmark)
 	}
 	p.bookmark.Committed = true
 	return err
@@ -119,7 +119,8 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 	d := p.bookmark
 	d.NothingNew, d.ReplacesResult, d.ChangeStages = true, false, nil
 	adopts := d.Head == nil && jobspec.IfExistsOf(p.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
-	if d.HasEdits() || p.changedQuery || adopts {
+	lacksTable := p.plan.GetOutputTable() != nil && p.plan.GetOutputTable().GetId() == "" // the first run with rows creates it
+	if (d.HasEdits() || p.changedQuery || adopts) && !lacksTable {
 		err = p.commitNow(ctx)
 	} else if d.Head == nil {
 		p.createFolder()

@@ -68,7 +68,7 @@ func (p *planner) wouldReplace(ctx context.Context) bool {
 		to.Postgres = proto.CloneOf(jobspec.ResolvePostgres(table))
 		to.Postgres.IfExists, to.Postgres.Key = pb.IfExists_IF_EXISTS_UNSPECIFIED, nil
 	} else {
-		to.Files = proto.CloneOf(p.spec.GetSink().GetFiles())
+		to.Files, to.Format = proto.CloneOf(p.spec.GetSink().GetFiles()), jobspec.TableFormat(p.spec.GetSink())
 		to.Files.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
 	}
 	careful := &workpb.JobContext{JobId: p.job.GetJobId(), Spec: &pb.JobSpec{Sink: to}}

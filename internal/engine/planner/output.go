@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/table"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -29,8 +30,12 @@ func (p *planner) look(ctx context.Context) (err error) {
 	if files == nil {
 		return nil
 	}
-	wanted := cmp.Or(p.spec.GetSink().GetFormat(), source.FormatCalled(files.GetExtension()))
-	if p.held, err = p.output.(sink.FileTarget).Look(ctx, wanted); err != nil {
+	if to, isTable := p.output.(*table.Table); isTable {
+		err = p.lookAtTable(ctx, to)
+	} else {
+		p.held, err = p.output.(sink.FileTarget).Look(ctx, cmp.Or(p.spec.GetSink().GetFormat(), source.FormatCalled(files.GetExtension())))
+	}
+	if err != nil {
 		return err
 	}
 	if p.held != nil {
@@ -69,7 +74,7 @@ func (p *planner) adviseOnOutput(ctx context.Context, err error) error {
 		return err
 	}
 	mayRepeat := p.deps.Resumable && len(p.spec.GetSource().GetFiles()) > 0
-	if mayRepeat && note.TableNotEmpty.Caused(failed.Detail) {
+	if mayRepeat && (note.TableNotEmpty.Caused(failed.Detail) || note.DeltaNotEmpty.Caused(failed.Detail)) {
 		return processor.FailWith(failed.Class, note.OutputOfEarlierRun.New("output", jobspec.Destination(p.spec.GetSink())))
 	}
 	n := note.OutputNotEmpty.In(failed.Detail.GetNotes())
@@ -92,6 +97,9 @@ func (p *planner) adviseOnOutput(ctx context.Context, err error) error {
 // resultFormat returns the format of the result. For a folder, it also puts the files' encoding and extension
 // into the plan.
 func (b *builder) resultFormat(ctx context.Context) (pb.Format, error) {
+	if b.plan.GetOutputTable() != nil {
+		return pb.Format_FORMAT_PARQUET, b.planTable(ctx)
+	}
 	to := b.spec.GetSink()
 	want := cmp.Or(to.GetFormat(), b.flow.format)
 	if b.held != nil && want == pb.Format_FORMAT_LINES && !b.held.ConcernsText() {

@@ -186,7 +186,7 @@ func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
 
 // checkNamedFiles fails if overwriting the output folder would remove a local file that one of a run's values names.
 func (p *planner) checkNamedFiles(values []string) error {
-	if !p.replacesOutput || p.before != nil {
+	if !p.replacesOutput || p.before != nil || p.folder == nil {
 		return nil
 	}
 	var files []*workpb.Fragment

@@ -318,7 +318,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	for _, step := range []func(context.Context) error{p.finishCommits, p.openBookmark, p.openIncrement, p.findTables, p.checkDefinition} {
+	for _, step := range []func(context.Context) error{p.findOutputTable, p.finishCommits, p.openBookmark, p.openIncrement, p.findTables, p.checkDefinition} {
 		if err := step(ctx); err != nil {
 			return err
 		}
@@ -360,14 +360,14 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = p.draftBookmark(ctx)
 	}
 	if err == nil && p.target != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
-		p.plan.SinkMarker, err = p.target.Mark(ctx)
+		p.plan.SinkMarker, err = p.mark(ctx)
 	}
 	return err
 }
 
 // finishCommits finishes interrupted commits to the output folder, before anything looks at its files.
 func (p *planner) finishCommits(ctx context.Context) error {
-	if p.spec.GetSink().GetFiles() == nil || p.planOnly {
+	if _, isFolder := p.output.(sink.FileTarget); !isFolder || p.planOnly {
 		return nil
 	}
 	jobs, err := sink.In(p.deps.Roots, p.job).FinishCommits(ctx) // p.folder is nil for a stream

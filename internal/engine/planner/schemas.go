@@ -146,7 +146,11 @@ func Grow(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column,
 // followGrown is followSchemas for Grow. The stream keeps its start, and the form of its files.
 func (p *planner) followGrown(ctx context.Context) error {
 	running := p.job.GetPlan()
-	if p.spec.GetSink().GetFiles() != nil {
+	if running.GetOutputTable() != nil {
+		if err := p.look(ctx); err != nil {
+			return err
+		}
+	} else if p.spec.GetSink().GetFiles() != nil {
 		p.copySpec()
 		p.spec.Sink.Format, p.spec.Sink.Files.PartitionBy = running.GetResultFormat(), running.GetFileEncoding().GetPartitionBy()
 	}

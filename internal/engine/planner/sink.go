@@ -48,9 +48,13 @@ func (b *builder) sink(ctx context.Context) (err error) {
 		return err
 	}
 	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
-	if b.spec.GetSink().GetFiles() != nil {
+	switch {
+	case b.plan.GetOutputTable() != nil: // its sink fits and encodes the records
+		err = b.endWithRecords(ctx)
+		b.addCommit()
+	case b.spec.GetSink().GetFiles() != nil:
 		b.writeToFolder(want)
-	} else {
+	default:
 		err = cmp.Or(b.writeToClient(want), b.checkUnordered())
 	}
 	b.settleStages()
@@ -65,6 +69,10 @@ func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 	}
 	if err := b.fitPrinted(ctx); err != nil {
 		return 0, err
+	}
+	if b.tableGivesColumns() && b.flow.varies { // each batch gets them, so that a retry can add to the rows
+		b.unite()
+		b.flow.varies = false
 	}
 	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
 		if files != nil && !files.GetSingle() {

@@ -103,8 +103,12 @@ func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, resu
 func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draft *workpb.BookmarkDraft) (err error) {
 	draft = proto.CloneOf(draft)
 	draft.JobId = draft.GetMarker().GetTag() // it names the staging area, which two plans of one job must not share
+	plan := &workpb.Plan{Bookmark: draft}
+	if table := job.GetPlan().GetOutputTable(); table != nil { // the commit may have to create it
+		plan.OutputTable, plan.FileEncoding = table, job.GetPlan().GetFileEncoding()
+	}
 	job = outputJob(job, draft.JobId, 0)
-	job.Plan = &workpb.Plan{Bookmark: draft}
+	job.Plan = plan
 	switch to := b.SinkOf(job).(type) {
 	case Target:
 		if job.Plan.SinkMarker, err = to.Mark(ctx); err != nil {

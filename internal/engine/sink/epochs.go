@@ -14,7 +14,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -39,9 +38,13 @@ type epochs struct {
 	current  epochID  // this writer, and the last epoch that it has committed
 	fits     bool     // the stream has committed before, or checkFirstFiles has passed
 	folders  *matcher // see matchFolders
+	log      TableLog // nil unless the folder is a table's
 
 	filesOut, bytesOut int64 // see Written
 }
+
+// Check implements Sink.
+func (e *epochs) Check(context.Context) error { return nil }
 
 // Fence implements Sink. It also places the last epoch's remaining files, and removes uncommitted ones.
 func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
@@ -61,8 +64,12 @@ func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
 		e.current.number = newest[0].number
 	}
 	e.fits = e.fits || len(last.mark) > 0
-	staged := found.names()
-	last.files = slices.DeleteFunc(last.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] })
+	if e.log == nil {
+		staged := found.names()
+		last.files = slices.DeleteFunc(last.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] })
+	} else if last.files, err = e.unlogged(ctx, last.files); err != nil {
+		return nil, err
+	}
 	return last.mark, e.commitManifest(ctx, last, false)
 }
 
@@ -148,6 +155,9 @@ func (e *epochs) commitManifest(ctx context.Context, m *manifest, newFiles bool)
 	if err := e.progress.place(ctx, m.files); err != nil {
 		return fmt.Errorf("put the output files in place: %w", err)
 	}
+	if err := e.logEpoch(ctx, m.files); err != nil {
+		return err
+	}
 	for _, file := range m.files {
 		e.filesOut, e.bytesOut = e.filesOut+1, e.bytesOut+file.GetBytes()
 	}
@@ -211,7 +221,10 @@ func (e *epochs) matchFolders(ctx context.Context, files []*workpb.OutputFile) e
 
 // encodeEpoch writes results as one file, or as one for each partition.
 func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) error {
-	options := format.OptionsOf(e.output.encoding, r.Note)
+	options := e.output.options(r.Note)
+	if e.log != nil && len(r.Text) > 0 {
+		return errTextForTable()
+	}
 	if len(e.output.partitionBy) == 0 {
 		return r.encode(ctx, e.output.encoding.GetFormat(), options, w)
 	}
@@ -244,7 +257,7 @@ func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) err
 	return nil
 }
 
-// Written implements FileTarget.
+// Written implements Gatherer.
 func (e *epochs) Written() *pb.Counters {
 	written := &pb.Counters{FilesOut: e.filesOut, BytesOut: e.bytesOut}
 	e.filesOut, e.bytesOut = 0, 0

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -67,11 +68,16 @@ type layout struct {
 	repair      repair
 	draft       *workpb.BookmarkDraft // nil without a bookmark
 	replaceable []string              // BookmarkDraft.replaceable_files, sorted
+
+	// These are set only for the folder of a table.
+	owner           string // see IsPartOf
+	suffix          string // of the marker
+	keepsPartitions bool   // the files have the partition columns too
 }
 
 func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 	files := job.GetSpec().GetSink().GetFiles()
-	name, ifExists := commitName(job.GetJobId(), job.GetRetry()), modeOf(job)
+	name, ifExists := CommitName(job.GetJobId(), job.GetRetry()), modeOf(job)
 	if job.GetSpec().GetFollow() != nil { // a job that replaces a stream continues under its name
 		name, ifExists = WriterOf(job), appends
 	}
@@ -95,6 +101,13 @@ func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 		partitionBy: partitionsOf(job),
 		inputs:      job.GetPlan().GetInputFolder(),
 	}
+}
+
+// options returns how the job's files are encoded. Tell takes the notes.
+func (f *layout) options(tell func(*pb.Note)) format.EncoderOptions {
+	o := format.OptionsOf(f.encoding, tell)
+	o.KeepsPartitions = f.keepsPartitions
+	return o
 }
 
 // extensionOf returns the end of the names of numbered files. The plan is another worker's, so it is checked.

@@ -104,7 +104,7 @@ func (f *bucketFolder) stagingOf(ctx context.Context, job string) (Target, strin
 // rivalSuffix ends the staging markers of all jobs that want to replace the same bookmark's marker.
 func (f *layout) rivalSuffix() string {
 	if f.draft == nil {
-		return ""
+		return f.suffix
 	}
 	return "-" + bookmark.Prefix(f.draft.GetName())
 }

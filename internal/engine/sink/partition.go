@@ -63,7 +63,7 @@ type partitioner struct {
 // write divides a record batch among files.
 func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error {
 	return eachRun(batch, p.step.GetPartitionBy(), p.options, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
-		if !bytes.Equal(folder, p.folder) {
+		if p.encoder == nil || !bytes.Equal(folder, p.folder) {
 			if err := p.beginFile(ctx, folder, stored.Schema()); err != nil {
 				return err
 			}
@@ -87,7 +87,9 @@ func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOpti
 	if err != nil || batch.NumRows() == 0 {
 		return err
 	}
-	dropped := slices.DeleteFunc(slices.Clone(keys), func(k int) bool { return format.Find(o.Existing.GetColumns(), names[k]) != nil })
+	dropped := slices.DeleteFunc(slices.Clone(keys), func(k int) bool {
+		return o.KeepsPartitions || format.Find(o.Existing.GetColumns(), names[k]) != nil
+	})
 	stored, texts := without(batch, dropped), format.ValueTexts(batch)
 	defer stored.Release()
 	var current, folder, value []byte

@@ -94,9 +94,14 @@ func (d diskProgress) checkNames(files []*workpb.OutputFile) error {
 }
 
 func (d diskProgress) place(_ context.Context, files []*workpb.OutputFile) error {
+	return d.folder.moveOut(d.path(""), files)
+}
+
+// moveOut durably moves files from a folder to their names. It skips those that are gone.
+func (f *Folder) moveOut(folder string, files []*workpb.OutputFile) error {
 	changed := map[string]bool{}
 	for _, file := range files {
-		if err := d.move(file); err != nil {
+		if err := f.moveFile(folder, file); err != nil {
 			return err
 		}
 		for dir := filepath.Dir(file.GetName()); !changed[dir]; dir = filepath.Dir(dir) {
@@ -104,16 +109,15 @@ func (d diskProgress) place(_ context.Context, files []*workpb.OutputFile) error
 		}
 	}
 	for dir := range changed {
-		if err := missingIsNil(d.folder.sync(filepath.Join(d.folder.path, dir))); err != nil {
+		if err := missingIsNil(f.sync(filepath.Join(f.path, dir))); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (d diskProgress) move(file *workpb.OutputFile) error {
-	f := d.folder
-	from, to := d.path(file.GetAside()), filepath.Join(f.path, file.GetName())
+func (f *Folder) moveFile(folder string, file *workpb.OutputFile) error {
+	from, to := filepath.Join(folder, file.GetAside()), filepath.Join(f.path, file.GetName())
 	if f.crossesLink(file.GetName()) {
 		return f.taken(filepath.Dir(file.GetName()))
 	}

@@ -12,14 +12,15 @@ import (
 	"sync"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// repair lets a retry find the files of its job's earlier commits, whose names have the commitName.
+// repair lets a retry find the files of its job's earlier commits, whose names have the CommitName.
 type repair struct {
 	id        string           // the job's ID
-	files     map[string]int64 // the number of files of each commit that the coordinator knows, by commitName
+	files     map[string]int64 // the number of files of each commit that the coordinator knows, by CommitName
 	replaces  bool             // the retry writes the whole result again, and not only the missing rows
 	mayFollow bool             // a later retry may have to recognize this commit
 	submitted int64            // see JobContext.submitted_unix_nanos
@@ -46,13 +47,13 @@ func repairOf(job *workpb.JobContext) repair {
 		mayFollow: job.GetRetriable() && job.GetRepair() != workpb.Repair_REPAIR_ADD, submitted: job.GetSubmittedUnixNanos(),
 	}
 	for _, c := range job.GetCommits() {
-		r.files[commitName(r.id, c.GetRetry())] = c.GetFiles()
+		r.files[CommitName(r.id, c.GetRetry())] = c.GetFiles()
 	}
 	return r
 }
 
-// commitName returns a job's ID with its retry number. A retry's cleanup must not touch the next retry's files.
-func commitName(id string, retry uint32) string {
+// CommitName returns a job's ID with its retry number. A retry's cleanup must not touch the next retry's files.
+func CommitName(id string, retry uint32) string {
 	if retry == 0 {
 		return id
 	}
@@ -69,6 +70,9 @@ func modeOf(job *workpb.JobContext) mode {
 	return m
 }
 
+// ModeOf returns what a job's commit does with the rows that its output has.
+func ModeOf(job *workpb.JobContext) pb.IfExists { return pb.IfExists(modeOf(job)) }
+
 // repairSuffix ends the names of a retry's n files. A retry can fail after its commit, so that the coordinator
 // doesn't know them. The count shows the next retry whether they are complete. The marker keeps its names
 // apart, because it has the same number if a power failure has undone the end of a run's log.
@@ -79,12 +83,12 @@ func (f *layout) repairSuffix(n int) string {
 	return fmt.Sprintf("-of-%d-%.4s", n, f.marker)
 }
 
-// partPattern matches a partName. Its groups are the commitName, and the count of a repairSuffix.
+// partPattern matches a partName. Its groups are the CommitName, and the count of a repairSuffix.
 var partPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`^part-(.+)-[0-9]{5,}(?:-of-([0-9]+)-\w{4})?\.`)
 })
 
-// owns reports whether this is a retry, and a commitName is one of its job's.
+// owns reports whether this is a retry, and a CommitName is one of its job's.
 func (r repair) owns(commit string) bool {
 	hasJobID := commit == r.id || strings.HasPrefix(commit, r.id+retryInfix)
 	return r.knows(commit) || r.isRetry() && hasJobID
@@ -115,7 +119,7 @@ type walkFunc func(ctx context.Context, visit func(name string, modified time.Ti
 // earlierFiles are the files of a job's earlier commits that its folder still holds.
 type earlierFiles struct {
 	parts  []string         // the numbered files
-	counts map[string]int64 // of parts, by commitName
+	counts map[string]int64 // of parts, by CommitName
 	since  time.Time        // the time of the oldest receipt; zero if there is none
 	// hasUnknownCommit means that the folder has all files of a retry that failed after its commit.
 	hasUnknownCommit bool

@@ -42,11 +42,17 @@ type Writer interface {
 	Abandon()
 }
 
+// Gatherer is a sink whose every commit makes files. So a stream gathers its results until the next checkpoint.
+type Gatherer interface {
+	Sink
+	// Written returns the number and size of the files that epochs have added since the last call.
+	Written() *pb.Counters
+}
+
 // FileTarget is a folder, on a file system or in a bucket.
 type FileTarget interface {
 	Target
-	// Written returns the number and size of the files that epochs have added since the last call.
-	Written() *pb.Counters
+	Gatherer
 	// Look refuses a folder that another system manages. If the job adds numbered files to others, it describes
 	// those; otherwise it returns nil. Wanted is the format that the job names, if any.
 	Look(ctx context.Context, wanted pb.Format) (*source.Held, error)
@@ -73,7 +79,11 @@ func folderOf(r *roots.Roots, job *workpb.JobContext) FileTarget {
 	if location.IsURL(job.GetSpec().GetSink().GetFiles().GetFolder()) {
 		return inBucket(r, layoutOf(r, job))
 	}
-	f := &Folder{layout: layoutOf(r, job), roots: r, origin: r.Origin()}
+	return onDisk(r, layoutOf(r, job))
+}
+
+func onDisk(r *roots.Roots, l layout) *Folder {
+	f := &Folder{layout: l, roots: r, origin: r.Origin()}
 	f.epochs = &epochs{output: &f.layout, progress: diskProgress{f}}
 	return f
 }

@@ -263,7 +263,7 @@ func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	default:
 		err = l.save(l.ctx, out)
 	}
-	if files, is := l.sink.(sink.FileTarget); is {
+	if files, is := l.sink.(sink.Gatherer); is {
 		l.a.Delivered(files.Written())
 	}
 	return ended, err
@@ -289,7 +289,7 @@ func (l *lease) savesFirst() bool { return l.tables.unsaved || l.draft != nil &&
 
 // gathers reports whether results wait for the next checkpoint, because each commit makes a file.
 func (k *keeper) gathers() bool {
-	_, is := k.sink.(sink.FileTarget)
+	_, is := k.sink.(sink.Gatherer)
 	return is
 }
 

@@ -32,7 +32,7 @@ func FolderFormats() (names []string) {
 	for _, name := range formats.Names(func(r *formats.Row) bool { return r.WritesCompressed }) {
 		names = append(names, name+".gz", name+".zst")
 	}
-	return append(names, formats.Of(pb.Format_FORMAT_FILES).Name())
+	return append(append(names, formats.Names(formats.Lake)...), formats.Of(pb.Format_FORMAT_FILES).Name())
 }
 
 // HoldsMetadata reports whether the writer's format can hold metadata beside the records.
@@ -58,7 +58,7 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 		}
 		return nil
 	}
-	if !jobspec.GoesToClient(spec.GetSink()) {
+	if isTable := formats.Lake(formats.Of(parseFormat(w.Format))); isTable || !jobspec.GoesToClient(spec.GetSink()) { // the job's check asks for a folder
 		return w.prepareSink(spec)
 	}
 	stages := jobspec.Stages(spec)

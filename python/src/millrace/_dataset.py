@@ -104,15 +104,15 @@ class Dataset(Verbs):
 
         Args:
             output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, a
-                PostgreSQL table or a Kafka topic. A new folder gets Parquet files, unless you set
-                `output_format`.
+                Delta, Iceberg or PostgreSQL table, or a Kafka topic. A new folder gets Parquet files,
+                unless you set `output_format`, for example to `"delta"`.
             **options: The job's options. With `key`, the same line continues after a crash, and does
                 nothing after a success. With `incremental=True`, it reads only the input that is new.
         """
         path = os.path.expanduser(output).removeprefix("local://")  # as Ray Data spells a path
         if path in ("", "-"):
             raise ValueError("write needs a file or a folder: to get the records, iterate over them")
-        is_server = path.startswith(("postgres:", "postgresql:", "kafka:"))
+        is_server = path.startswith(("postgres:", "postgresql:", "kafka:", "iceberg:"))
         is_folder = not os.path.splitext(path)[1] and not is_server
         is_divided = {"output_name", "partition_by"} & {*options} or options.get("output_format") == "files"
         if is_folder and self._pipeline.is_one_block and not is_divided:
@@ -128,6 +128,8 @@ class Dataset(Verbs):
     write_csv = _writer_of("csv")
     write_json = _writer_of("json")
     write_files = _writer_of("files")
+    write_delta = write_deltalake = _writer_of("delta")
+    write_iceberg = _writer_of("iceberg")
 
     def write_images(
         self, path: str | os.PathLike[str], column: str, file_format: str = "png", **options: Any

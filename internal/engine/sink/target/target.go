@@ -3,13 +3,16 @@ package target
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/postgres"
+	"github.com/millrace/millrace/internal/engine/sink/table"
 	"github.com/millrace/millrace/internal/engine/sink/topic"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/store"
@@ -20,6 +23,8 @@ import (
 func Of(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Sink {
 	ends := job.GetSpec().GetFollow() == nil
 	switch to := job.GetSpec().GetSink(); {
+	case table.Known(job) != pb.Format_FORMAT_UNSPECIFIED:
+		return table.New(r, rules, job)
 	case to.GetFiles() != nil:
 		return sink.In(r, job)
 	case to.GetPostgres() != nil:
@@ -38,6 +43,18 @@ func Staging(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.
 		return to
 	}
 	return nil
+}
+
+// Discard removes what an ended job has staged, if anything. Without its plan, a folder may be a Delta table.
+func Discard(ctx context.Context, r *roots.Roots, rules *network.Rules, job *workpb.JobContext) error {
+	to := Staging(r, rules, job)
+	if to == nil {
+		return nil
+	}
+	if _, isFolder := to.(sink.FileTarget); isFolder && job.GetPlan().GetFileEncoding() == nil && table.Detect(ctx, r, job.GetSpec().GetSink()) != 0 {
+		to = table.New(r, rules, job)
+	}
+	return to.Discard(ctx)
 }
 
 // Bookmarks returns the bookmarks of a store, whose outputs lie within a worker's roots and addresses.

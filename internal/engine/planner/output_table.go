@@ -1,0 +1,118 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink/table"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// findOutputTable gives a job the format of the table that its output folder holds, if any.
+func (p *planner) findOutputTable(ctx context.Context) error {
+	if real := p.deps.DryRunOf; real != nil && table.Detect(ctx, p.deps.Roots, real.GetSink()) == pb.Format_FORMAT_DELTA {
+		p.deps.DryRunOf = proto.CloneOf(real) // its bookmark is in the table
+		p.deps.DryRunOf.Sink.Format = pb.Format_FORMAT_DELTA
+	}
+	found := table.Detect(ctx, p.deps.Roots, p.spec.GetSink())
+	if found == jobspec.TableFormat(p.spec.GetSink()) {
+		return nil
+	}
+	if field, problem, remedy := jobspec.TableConflict(p.spec, found); field != "" {
+		return processor.Fatal("%s: the job's %s %s: %s", p.spec.GetSink().GetFiles().GetFolder(), field, problem, remedy)
+	}
+	p.copySpec()
+	p.job = proto.CloneOf(p.job)
+	p.spec.Sink.Format, p.job.Spec.Sink.Format = found, found
+	p.useOutputOf(p.job)
+	return nil
+}
+
+// lookAtTable is look for a table, which gives the job its columns and partition columns.
+func (p *planner) lookAtTable(ctx context.Context, to *table.Table) error {
+	found, theirs, err := to.Describe(ctx)
+	if isRunning := p.measured != nil || p.grown != nil; err == nil && isRunning { // its files are written for the earlier answer
+		found, theirs = proto.CloneOf(p.job.GetPlan().GetOutputTable()), p.job.GetPlan().GetFileEncoding().GetPartitionBy()
+	}
+	if p.plan.OutputTable = found; err != nil || found.GetId() == "" {
+		return p.asOutage(err)
+	}
+	files, how := p.spec.GetSink().GetFiles(), "not partitioned"
+	if len(theirs) > 0 {
+		how = "partitioned by " + strings.Join(theirs, ", ")
+	}
+	if own := files.GetPartitionBy(); len(own) > 0 && !slices.EqualFunc(own, theirs, sqlname.Equal) {
+		return processor.Fatal("the table %s is %s: leave out --partition-by", files.GetFolder(), how)
+	}
+	p.copySpec()
+	p.spec.Sink.Files.PartitionBy = theirs
+	return nil
+}
+
+// planTable decides how a table's files are written, and which columns a new table gets.
+func (b *builder) planTable(ctx context.Context) (err error) {
+	to, planned := b.spec.GetSink(), b.plan.GetOutputTable()
+	b.plan.FileEncoding = &workpb.EncodeStep{Format: pb.Format_FORMAT_PARQUET, PartitionBy: to.GetFiles().GetPartitionBy(), Parquet: to.GetParquet()}
+	if err := cmp.Or(b.chooseCodec(b.plan.FileEncoding), b.table(ctx, nil)); err != nil {
+		return err
+	}
+	if b.tableGivesColumns() {
+		b.plan.FileEncoding.Existing = &workpb.ExistingFiles{}
+	}
+	b.replaceWhatIsRead()
+	name := to.GetFiles().GetFolder()
+	switch noLines := b.plan.GetFormat() == pb.Format_FORMAT_CSV && len(b.detected) == 0; {
+	case b.plan.GetBookmark().GetReplacesResult() && location.IsCatalog(name):
+		return processor.Fatal("each run's totals replace the earlier ones, but Millrace only appends to Iceberg tables: write them to a Delta table")
+	case len(b.flow.columns) == 0 && planned.GetId() == "" && b.spec.GetFollow() != nil:
+		return processor.Fatal("a stream creates the table %s before it has results: declare the last stage's columns, %s", name, columnsHint)
+	case len(b.flow.columns) == 0, noLines && planned.GetId() != "": // the writers check the columns
+		return nil
+	}
+	planned.Columns, err = table.New(b.deps.Roots, b.deps.Network, b.plannedJob()).Fit(b.flow.columns, b.mayBeNull)
+	return err
+}
+
+// tableGivesColumns reports whether a job that ends writes to a table that is older than the job.
+func (b *builder) tableGivesColumns() bool {
+	exists := b.plan.GetOutputTable().GetId() != "" && b.spec.GetFollow() == nil
+	if b.job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED { // a retry reads the batches that the earlier plan has made
+		return exists && b.before.GetFileEncoding().GetExisting() != nil
+	}
+	return exists
+}
+
+// replaceWhatIsRead makes an overwrite fail if the table has changed since the job has read it. A job that starts
+// again keeps its input's snapshot, which may then be older. A job that asks for an old version restores that.
+func (p *planner) replaceWhatIsRead() {
+	planned := p.plan.GetOutputTable()
+	for _, read := range p.plan.GetSnapshots() {
+		if _, asked := location.CutChoices(read.GetTable()); read.GetId() == planned.GetId() && len(asked) == 0 {
+			planned.Version = min(planned.GetVersion(), read.GetVersion())
+		}
+	}
+}
+
+// plannedJob returns the job with its plan so far.
+func (p *planner) plannedJob() *workpb.JobContext {
+	job := proto.CloneOf(p.job)
+	job.Plan = p.plan
+	return job
+}
+
+// mark creates the job's staging area.
+func (p *planner) mark(ctx context.Context) (string, error) {
+	if p.plan.GetOutputTable() != nil { // only the plan has the folder of a new table
+		return table.New(p.deps.Roots, p.deps.Network, p.plannedJob()).Mark(ctx)
+	}
+	return p.target.Mark(ctx)
+}

@@ -1,0 +1,160 @@
+package table
+
+import (
+	"cmp"
+	"math"
+	"math/big"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// maxBoundBytes limits the bounds of a text, so that documents don't end up in the log.
+const maxBoundBytes = 64
+
+// boundsOf returns the statistics of a file's columns that are not nested.
+func boundsOf(footer *metadata.FileMetaData, columns []lake.Field) map[string]lake.Bounds {
+	all := map[string]lake.Bounds{}
+	for k := range footer.Schema.NumColumns() {
+		path := footer.Schema.Column(k).ColumnPath()
+		if at := indexOf(columns, path[0]); at >= 0 && len(path) == 1 {
+			if b, known := columnBounds(footer, k, columns[at].Type); known {
+				all[columns[at].Name] = b
+			}
+		}
+	}
+	return all
+}
+
+// columnBounds unites the statistics of a column's row groups. A row group with NaN has none.
+func columnBounds(footer *metadata.FileMetaData, column int, typ string) (b lake.Bounds, known bool) {
+	var groups []metadata.TypedStatistics // with a value that is not NULL
+	for i := range footer.NumRowGroups() {
+		chunk, err := footer.RowGroup(i).ColumnChunk(column)
+		if err != nil {
+			return b, false
+		}
+		stats, err := chunk.Statistics()
+		if err != nil || stats == nil || !stats.HasNullCount() {
+			return b, false
+		}
+		if b.Nulls += stats.NullCount(); stats.NullCount() < footer.RowGroup(i).NumRows() {
+			groups = append(groups, stats)
+		}
+	}
+	var least, most any
+	for _, stats := range groups {
+		low, high := extremes(stats, typ)
+		if low == nil {
+			return b, true
+		}
+		if least == nil || compare(low, least) < 0 {
+			least = low
+		}
+		if most == nil || compare(high, most) > 0 {
+			most = high
+		}
+	}
+	b.Min, b.Max = boundText(least, typ), boundText(most, typ)
+	if text, isText := least.(string); isText && b.Min == nil { // a text's start is a lower bound too
+		b.Min = boundText(strings.ToValidUTF8(text[:min(len(text), maxBoundBytes)], ""), typ)
+	}
+	return b, true
+}
+
+// extremes returns a row group's least and greatest value as *big.Int, float64 or string; nil if they are unknown.
+func extremes(stats metadata.TypedStatistics, typ string) (low, high any) {
+	if !stats.HasMinMax() {
+		return nil, nil
+	}
+	switch s := stats.(type) {
+	case *metadata.Int32Statistics:
+		return big.NewInt(int64(s.Min())), big.NewInt(int64(s.Max()))
+	case *metadata.Int64Statistics:
+		return big.NewInt(s.Min()), big.NewInt(s.Max())
+	case *metadata.Float32Statistics:
+		return float64(s.Min()), float64(s.Max())
+	case *metadata.Float64Statistics:
+		return s.Min(), s.Max()
+	case *metadata.ByteArrayStatistics:
+		if typ == "VARCHAR" && utf8.Valid(s.Min()) && utf8.Valid(s.Max()) {
+			return string(s.Min()), string(s.Max())
+		}
+	case *metadata.FixedLenByteArrayStatistics:
+		if strings.HasPrefix(typ, "DECIMAL") {
+			return signed(s.Min()), signed(s.Max())
+		}
+	}
+	return nil, nil
+}
+
+// signed returns the number that some bytes are in big-endian two's complement.
+func signed(bytes []byte) *big.Int {
+	n := new(big.Int).SetBytes(bytes)
+	if len(bytes) > 0 && bytes[0] >= 0x80 {
+		n.Sub(n, new(big.Int).Lsh(big.NewInt(1), uint(8*len(bytes))))
+	}
+	return n
+}
+
+// compare compares two results of extremes.
+func compare(a, b any) int {
+	switch a := a.(type) {
+	case *big.Int:
+		return a.Cmp(b.(*big.Int))
+	case float64:
+		return cmp.Compare(a, b.(float64))
+	}
+	return cmp.Compare(a.(string), b.(string))
+}
+
+// boundText returns a result of extremes as a value of a type; nil if the logs have no text for it.
+func boundText(value any, typ string) *string {
+	switch v := value.(type) {
+	case string:
+		if len(v) <= maxBoundBytes {
+			return &v
+		}
+	case float64:
+		if !math.IsInf(v, 0) && !math.IsNaN(v) {
+			return new(strconv.FormatFloat(v, 'g', -1, 64))
+		}
+	case *big.Int:
+		return integerText(v, reader.TypeOf(typ))
+	}
+	return nil
+}
+
+// integerText returns the text of a value that Parquet stores as an integer.
+func integerText(n *big.Int, typ arrow.DataType) *string {
+	var at time.Time
+	layout := time.DateOnly
+	switch t := typ.(type) {
+	case *arrow.Decimal128Type:
+		return new(new(big.Rat).SetFrac(n, new(big.Int).Exp(big.NewInt(10), big.NewInt(int64(t.Scale)), nil)).FloatString(int(t.Scale)))
+	case *arrow.Date32Type:
+		at = arrow.Date32(n.Int64()).ToTime()
+	case *arrow.TimestampType:
+		if at, layout = time.UnixMicro(n.Int64()), time.DateTime+".999999"; t.TimeZone != "" {
+			layout += "-07"
+		}
+	case *arrow.Time64Type:
+		return nil
+	default:
+		return new(n.String())
+	}
+	if !hasFourDigits(at) {
+		return nil
+	}
+	return new(at.UTC().Format(layout))
+}
+
+// hasFourDigits reports whether a time's year is one that all readers of logs can parse.
+func hasFourDigits(at time.Time) bool { return 1 <= at.UTC().Year() && at.UTC().Year() <= 9999 }

@@ -1,0 +1,279 @@
+package table
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A job's files are removed only if no commit can ever name them. Place stages a record of its commit, and then
+// checks the staging folder's marker. Discard removes the marker, and then looks for the record. So if it finds none,
+// no Place will commit. If it finds one, a Place may still run, and Discard races it with an empty commit.
+
+const (
+	// recordName is the record's name in the staging folder.
+	recordName = "record"
+	// maxRecordBytes limits what is read of a record.
+	maxRecordBytes = 1 << 30
+)
+
+// record is what Discard must know of a commit that has begun. It may have no plan.
+type record struct {
+	claim
+	Files []*workpb.OutputFile
+	// Marker is the file that names the commit's bookmark, and Ended has those of the commits that it follows.
+	Marker string
+	Ended  []string
+}
+
+func (t *Table) draft() *workpb.BookmarkDraft { return t.job.GetPlan().GetBookmark() }
+
+// Mark implements sink.Target. The marker ends with the epoch that the job's commit will follow.
+func (t *Table) Mark(ctx context.Context) (string, error) {
+	after, err := t.lastEpoch(ctx, t.writer())
+	if err != nil {
+		return "", err
+	}
+	return t.data().Mark(ctx, "_"+strconv.FormatInt(after, 10))
+}
+
+// recordOf returns the record of a list, which another worker has made.
+func (t *Table) recordOf(list *workpb.CommitList) (*record, error) {
+	_, text, _ := strings.Cut(t.job.GetPlan().GetSinkMarker(), "_")
+	after, err := strconv.ParseInt(text, 10, 64)
+	if err != nil {
+		return nil, processor.Fatal("the plan has no marker for the table %s: run the job again", t.name)
+	}
+	r := &record{claim: claim{Writer: t.writer(), After: after, Stamp: t.job.GetRetry() + 1}}
+	if m := t.draft().GetMarker(); m != nil {
+		r.Stamp, r.Marker = markerStamp(m), markerName(m)
+	}
+	for _, file := range list.GetFiles() {
+		r.Files = append(r.Files, &workpb.OutputFile{Aside: file.GetAside(), Name: file.GetName()})
+	}
+	for _, name := range list.GetRemove() {
+		r.Ended = append(r.Ended, string(name))
+	}
+	return r, cmp.Or(t.checkMarkerNames(r), t.data().Verify(list.GetFiles()))
+}
+
+// Place implements sink.Target.
+func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
+	r, err := t.recordOf(list)
+	if err != nil {
+		return err
+	}
+	if t.changesNothing(list) {
+		return t.Discard(ctx)
+	}
+	if err := t.stage(ctx, r); err != nil {
+		return err
+	}
+	failed := t.commit(ctx, r, list.GetFiles())
+	last, err := t.lastEpoch(ctx, r.Writer) // also after a failure, since another try may have succeeded
+	if err != nil {
+		return cmp.Or(failed, err)
+	}
+	outcome := r.outcome(last)
+	if outcome == open {
+		return cmp.Or(failed, fmt.Errorf("the table %s doesn't show the commit that it has taken", t.name))
+	}
+	if err := cmp.Or(t.data().Unmark(ctx), t.clear(ctx, t.data(), r, outcome)); err != nil || outcome == won {
+		return err
+	}
+	if t.draft() != nil {
+		return bookmark.ErrMovedOn
+	}
+	return processor.Fatal("the job was given up before its commit to %s: run it again", t.name)
+}
+
+// changesNothing reports whether a commit would only add an empty version to the table.
+func (t *Table) changesNothing(list *workpb.CommitList) bool {
+	replaces := sink.ModeOf(t.job) == pb.IfExists_IF_EXISTS_OVERWRITE || t.job.GetRepair() == workpb.Repair_REPAIR_REPLACE
+	return len(list.GetFiles()) == 0 && t.planned.GetId() != "" && t.draft() == nil && !replaces
+}
+
+// stage stages a commit's record. Only the first list counts, because its commit may still be under way.
+func (t *Table) stage(ctx context.Context, r *record) error {
+	text, _ := json.Marshal(r) // it has only plain values
+	path := t.data().Staged(recordName)
+	err := lake.In(t.roots).Create(ctx, path, text)
+	if !errors.Is(err, fs.ErrExist) {
+		return err
+	}
+	if first, err := t.read(ctx, path); err != nil || bytes.Equal(first, text) {
+		return err
+	}
+	return processor.Fatal("an earlier try has begun to commit other files of this job to %s: see whether the table has its rows, and otherwise run the job again", t.name)
+}
+
+func (t *Table) read(ctx context.Context, path string) ([]byte, error) {
+	file, err := lake.In(t.roots).Open(ctx, path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	return io.ReadAll(io.NewSectionReader(file, 0, min(file.Size(), maxRecordBytes)))
+}
+
+// commit publishes a staged record's files, and tries to commit them.
+func (t *Table) commit(ctx context.Context, r *record, files []*workpb.OutputFile) error {
+	if err := t.data().Publish(ctx, files); err != nil {
+		return err
+	}
+	columns, err := t.columnsOf(files)
+	if err != nil {
+		return err
+	}
+	change, err := t.adding(ctx, columns, files)
+	if err != nil {
+		return err
+	}
+	change.Writer, change.After, change.Epoch = r.Writer, &r.After, r.epoch()
+	if err := cmp.Or(t.checkEmpty(ctx, change.Base), t.chooseReplaced(ctx, change)); err != nil {
+		return err
+	}
+	if err := t.proposeMarker(ctx); err != nil {
+		return err
+	}
+	return t.log.Commit(ctx, change)
+}
+
+// columnsOf returns the columns that a job's files were written for.
+func (t *Table) columnsOf(files []*workpb.OutputFile) ([]lake.Field, error) {
+	columns := fromProto(t.planned.GetColumns())
+	for _, file := range files {
+		own := fromProto(file.GetColumns())
+		if columns == nil {
+			columns = own
+		} else if own != nil && !slices.EqualFunc(own, columns, sameField) {
+			return nil, processor.Fatal("the result's columns differ from batch to batch, and a table has one schema: declare the stage's columns")
+		}
+	}
+	return columns, nil
+}
+
+// adding returns the change that adds published files to the table as it is now. Columns is nil if there are no
+// files, and the result's columns are unknown.
+func (t *Table) adding(ctx context.Context, columns []lake.Field, files []*workpb.OutputFile) (_ *lake.Change, err error) {
+	c := &lake.Change{Folder: t.planned.GetFolder(), Columns: columns}
+	for _, name := range t.partitionBy() {
+		if at := indexOf(columns, name); at >= 0 {
+			c.PartitionBy = append(c.PartitionBy, columns[at].Name)
+		}
+	}
+	switch c.Base, err = t.current(ctx); {
+	case err != nil:
+		return nil, err
+	case t.planned.GetId() != "" && (c.Base == nil || c.Base.ID != t.planned.GetId()):
+		return nil, processor.Fatal("the table %s was removed or replaced while the job ran: run the job again", t.name)
+	case c.Base == nil && columns == nil:
+		return nil, processor.Fatal("the result has no rows, so the columns of the new table %s are unknown: declare the stage's columns", t.name)
+	case c.Base != nil && columns != nil && !t.takes(c):
+		return nil, processor.Fatal("another writer has given the table %s other columns, partitions or another folder while the job ran: run the job again", t.name)
+	}
+	c.Add, err = t.describeFiles(ctx, columns, files)
+	return c, source.ReportFailure(ctx, err)
+}
+
+func (t *Table) partitionBy() []string { return t.job.GetPlan().GetFileEncoding().GetPartitionBy() }
+
+// takes reports whether a change's base takes files with the change's columns. It may have gained columns.
+func (t *Table) takes(c *lake.Change) bool {
+	theirs, n := c.Base.Columns, len(c.Columns)
+	hasColumns := len(theirs) >= n && slices.EqualFunc(theirs[:n], c.Columns, sameField) &&
+		!slices.ContainsFunc(theirs[n:], func(f lake.Field) bool { return f.Required })
+	return hasColumns && slices.EqualFunc(c.Base.PartitionBy, c.PartitionBy, sqlname.Equal) && t.dataPath(c.Base.Folder) == t.dataPath(c.Folder)
+}
+
+// Discard implements sink.Target. It needs no plan.
+func (t *Table) Discard(ctx context.Context) error {
+	folder, err := t.findFolder(ctx)
+	if err != nil {
+		return err
+	}
+	data := t.dataIn(folder)
+	if err := data.Unmark(ctx); err != nil {
+		return fmt.Errorf("stop the commit: %w", err)
+	}
+	text, err := t.read(ctx, data.Staged(recordName))
+	if isAbsent(err) {
+		return data.Clear(ctx, nil, false)
+	}
+	r := &record{}
+	if err := cmp.Or(err, json.Unmarshal(text, r), t.checkMarkerNames(r)); err != nil {
+		return fmt.Errorf("read the record of the commit to %s: %w", t.name, err)
+	}
+	outcome, err := t.decide(ctx, r.claim)
+	if err != nil {
+		return fmt.Errorf("stop the commit: %w", err)
+	}
+	return t.clear(ctx, data, r, outcome)
+}
+
+// isAbsent reports whether an error means that this worker can't have written a file.
+func isAbsent(err error) bool {
+	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) || errors.As(err, new(*roots.Outside))
+}
+
+// findFolder returns the table's folder, as dataPath needs it.
+func (t *Table) findFolder(ctx context.Context) (string, error) {
+	if t.planned != nil || !t.isIceberg() {
+		return t.planned.GetFolder(), nil
+	}
+	s, err := t.current(ctx)
+	if err != nil {
+		return "", err
+	} else if s != nil {
+		return s.Folder, nil
+	}
+	return t.log.NewFolder(ctx)
+}
+
+// decide makes sure that a commit is no longer open. It doesn't create a table for that.
+func (t *Table) decide(ctx context.Context, c claim) (outcome, error) {
+	s, err := t.current(ctx)
+	if err != nil || s == nil {
+		return unknown, err
+	}
+	if err := t.log.Commit(ctx, &lake.Change{Writer: c.Writer, After: &c.After, Epoch: c.fence(), Base: s}); err != nil {
+		return unknown, err
+	}
+	last, err := t.lastEpoch(ctx, c.Writer)
+	return c.outcome(last), err
+}
+
+// clear removes the staging folder of a commit that has begun, and the files that the table is sure not to need.
+func (t *Table) clear(ctx context.Context, data sink.TableFolder, r *record, o outcome) (err error) {
+	if o == won {
+		err = data.Remove(ctx, r.Ended)
+	} else if o == lost && r.Marker != "" {
+		err = data.Remove(ctx, []string{r.Marker})
+	}
+	if err == nil {
+		err = data.Clear(ctx, r.Files, o != lost)
+	}
+	if err != nil {
+		return fmt.Errorf("remove the files of attempts: %w", err)
+	}
+	return nil
+}

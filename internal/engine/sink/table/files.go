@@ -1,0 +1,97 @@
+package table
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"io/fs"
+	"path"
+	"time"
+
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// tailBytes is how much of a file is read at first. Most footers are shorter.
+	tailBytes = 64 << 10
+	// trailerBytes follow a Parquet file's footer: its length, and the magic.
+	trailerBytes = 8
+)
+
+// describeFiles returns published files as the log needs them. Their footers have the statistics, which so don't pass
+// through the coordinator. Reading them also shows that the files are there.
+func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files []*workpb.OutputFile) ([]*lake.File, error) {
+	data, described := t.data(), make([]*lake.File, len(files))
+	calls, ctx := errgroup.WithContext(ctx)
+	calls.SetLimit(bucket.Requests)
+	for i, file := range files {
+		calls.Go(func() error {
+			footer, err := readFooter(ctx, data, file)
+			if isAbsent(err) {
+				return processor.InputGone("the output file %s is gone from %s, or has changed: run the job again", file.GetName(), t.name)
+			} else if err != nil {
+				return err
+			}
+			described[i] = &lake.File{
+				Path: location.Join(t.dataPath(t.planned.GetFolder()), file.GetName()), Size: file.GetBytes(), Rows: footer.GetNumRows(),
+				Values: valuesOf(file.GetName()), Bounds: boundsOf(footer, columns),
+			}
+			return nil
+		})
+	}
+	return described, calls.Wait()
+}
+
+// readFooter returns a file's footer. The error matches fs.ErrNotExist if the file is not the one that was written.
+func readFooter(ctx context.Context, data sink.TableFolder, file *workpb.OutputFile) (*metadata.FileMetaData, error) {
+	for n := min(file.GetBytes(), tailBytes); trailerBytes <= n && n <= file.GetBytes(); {
+		tail, err := data.Tail(ctx, file, n)
+		if err != nil {
+			return nil, err
+		} else if int64(len(tail)) != n {
+			break
+		}
+		needed := int64(binary.LittleEndian.Uint32(tail[n-trailerBytes:])) + trailerBytes
+		if needed <= n {
+			return metadata.NewFileMetaData(tail[n-needed:n-trailerBytes], nil)
+		}
+		n = needed
+	}
+	return nil, fs.ErrNotExist
+}
+
+// valuesOf returns the partition values that a file's folders are named after.
+func valuesOf(name string) map[string]*string {
+	values := map[string]*string{}
+	for column, escaped := range format.FolderValues(path.Dir(name)) {
+		values[column] = nil
+		if text, ok := format.FolderText(escaped); ok {
+			values[column] = &text
+		}
+	}
+	return values
+}
+
+// partitionOf returns a key for a file's partition, however the values are spelled.
+func partitionOf(c *lake.Change, file *lake.File) (key string) {
+	for _, name := range c.PartitionBy {
+		switch text := file.Values[name]; {
+		case text == nil:
+			key += "NULL "
+		case c.Columns[indexOf(c.Columns, name)].Type == "VARCHAR":
+			key += fmt.Sprintf("%q ", *text)
+		default:
+			key += fmt.Sprint(format.FolderValue(*text, time.UTC), " ")
+		}
+	}
+	return key
+}

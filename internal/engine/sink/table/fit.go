@@ -1,0 +1,243 @@
+package table
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// fitter gives records the columns of a table. It matches them by name, and changes no value.
+type fitter struct {
+	table   *Table
+	columns []lake.Field // nil until the first records give a new table its columns
+	note    func(*pb.Note)
+
+	own, fitted *arrow.Schema // of the last records, before and after
+	from        []int         // for each of the columns, its index in own; -1 if the records lack it
+}
+
+func (t *Table) newFitter() *fitter {
+	return &fitter{table: t, columns: fromProto(t.planned.GetColumns())}
+}
+
+// Fit returns the table's columns, for a result whose columns are known. It refuses columns that can't fit,
+// whatever their values. MayBeNull reports whether a column of a type may have only NULLs, which fit any type.
+func (t *Table) Fit(result []*workpb.Column, mayBeNull func(typ string) bool) ([]*workpb.LakeField, error) {
+	f := t.newFitter()
+	if err := f.match(format.SchemaOf(result)); err != nil {
+		return nil, err
+	}
+	for i, at := range f.from {
+		if at >= 0 && !format.MayConvert(f.own.Field(at), f.fitted.Field(i)) && !mayBeNull(result[at].GetType()) {
+			return nil, f.misfit(i, "")
+		}
+	}
+	return toProto(f.columns), nil
+}
+
+// match prepares for records of a schema.
+func (f *fitter) match(own *arrow.Schema) (err error) {
+	if f.columns == nil {
+		if f.columns, err = f.table.newColumns(own); err != nil {
+			return err
+		}
+	}
+	from, fields := slices.Repeat([]int{-1}, len(f.columns)), own.Fields()
+	for at, name := range format.Distinct(own) {
+		fields[at].Name = name
+		if i := indexOf(f.columns, name); i >= 0 {
+			from[i] = at
+		}
+	}
+	if name := newMember(fields, f.columns); name != "" {
+		return processor.Fatal("the table %s has no column %.100q: leave it out, rename it with AS, or first add it with the table's own tools", f.table.name, name)
+	}
+	fitted := make([]arrow.Field, len(f.columns))
+	for i, c := range f.columns {
+		if fitted[i] = arrowField(c); from[i] >= 0 {
+			continue
+		}
+		if c.Required || f.table.isPartition(c.Name) {
+			return processor.Fatal("the result lacks the column %.100q, which the table %s needs: select it", c.Name, f.table.name)
+		} else if f.note != nil {
+			f.note(note.ChangedOnWrite.New("column", c.Name, "change", "is in the table, but not in the result, so it is NULL in the new rows"))
+		}
+	}
+	f.own, f.fitted, f.from = own, arrow.NewSchema(fitted, nil), from
+	return checkPartitions(f.columns, f.table.partitionBy())
+}
+
+// newMember returns the path of a column, or of a member inside one, that a table's fields lack; "" if there is none.
+func newMember(own []arrow.Field, theirs []lake.Field) string {
+	for _, field := range own {
+		at := indexOf(theirs, field.Name)
+		if at < 0 {
+			return cmp.Or(field.Name, `""`)
+		}
+		children, known := format.ChildrenOf(format.Plain(field)), theirs[at].Children
+		if isStruct := field.Type.ID() == arrow.STRUCT; isStruct != (theirs[at].Type == "STRUCT") || !isStruct && len(children) != len(known) {
+			continue // the conversion refuses it
+		} else if !isStruct {
+			for i := range children {
+				children[i].Name = known[i].Name
+			}
+		}
+		if name := newMember(children, known); name != "" {
+			return field.Name + "." + name
+		}
+	}
+	return ""
+}
+
+// misfit refuses the result's type for column i. The detail describes a value.
+func (f *fitter) misfit(i int, detail string) error {
+	name, wanted := f.columns[i].Name, format.FieldType(f.fitted.Field(i))
+	return processor.Fatal("the column %.60q is %.200s in the table %s, but %.200s in the result%s: if values may change, select CAST(%s AS %.200[2]s) AS %[6]s",
+		name, wanted, f.table.name, format.FieldType(f.own.Field(f.from[i])), detail, duckdb.QuoteName(name))
+}
+
+// fit converts a batch. The caller releases the result.
+func (f *fitter) fit(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+	if f.own == nil || !format.SameSchema(f.own, batch.Schema()) {
+		if err := f.match(batch.Schema()); err != nil {
+			return nil, err
+		}
+	}
+	columns := make([]arrow.Array, len(f.from))
+	for i, at := range f.from {
+		if field := f.fitted.Field(i); at < 0 {
+			columns[i], err = format.Convert(array.NewNull(int(batch.NumRows())), arrow.Field{Type: arrow.Null}, field)
+		} else {
+			columns[i], err = format.Convert(batch.Column(at), f.own.Field(at), field)
+		}
+		if err != nil {
+			return nil, f.misfit(i, " ("+err.Error()+")")
+		}
+		defer columns[i].Release()
+		if err := f.checkValues(f.columns[i], columns[i]); err != nil {
+			return nil, err
+		}
+	}
+	return array.NewRecordBatch(f.fitted, columns, batch.NumRows()), nil
+}
+
+// checkValues refuses the values that the table can't have. A commit would be too late for a stream, whose epoch is
+// decided by then.
+func (f *fitter) checkValues(c lake.Field, values arrow.Array) error {
+	if hasForbiddenNull(c, values, 0, values.Len()) {
+		return processor.Fatal("the table %s allows no NULL in the column %.60q, or in a part of it: filter such rows out, or use coalesce()", f.table.name, c.Name)
+	}
+	if !f.table.isPartition(c.Name) {
+		return nil
+	}
+	for row := range values.Len() {
+		if values.IsValid(row) && !f.table.mayNamePartition(values, row) {
+			return processor.Fatal("%s tables can't have the value %q in the partition column %.60q: make it NULL, as with nullif()",
+				f.table.title(), format.Texts(values)(nil, row), c.Name)
+		}
+	}
+	return nil
+}
+
+func (t *Table) isPartition(column string) bool {
+	return slices.ContainsFunc(t.partitionBy(), func(name string) bool { return sqlname.Equal(name, column) })
+}
+
+// mayNamePartition reports whether readers get a value back from the log. Delta reads an empty text as NULL.
+func (t *Table) mayNamePartition(values arrow.Array, row int) bool {
+	switch c := values.(type) {
+	case *array.String:
+		return t.isIceberg() || c.Value(row) != ""
+	case *array.Date32:
+		return hasFourDigits(c.Value(row).ToTime())
+	case *array.Timestamp:
+		return hasFourDigits(time.UnixMicro(int64(c.Value(row))))
+	}
+	return true
+}
+
+// hasForbiddenNull reports whether the rows [from, to) have NULL in a required field, other than below a NULL.
+func hasForbiddenNull(f lake.Field, values arrow.Array, from, to int) bool {
+	if !mayForbid(f, values) {
+		return false
+	}
+	for row := from; row < to; row++ {
+		if values.IsNull(row) && f.Required {
+			return true
+		}
+		for i, child := range f.Children {
+			if inner, start, end := partOf(values, i, row); values.IsValid(row) && hasForbiddenNull(child, inner, start, end) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// mayForbid reports whether a required field has any NULL.
+func mayForbid(f lake.Field, values arrow.Array) bool {
+	for i, child := range f.Children {
+		if values.Len() == 0 {
+			break
+		} else if inner, _, _ := partOf(values, i, 0); mayForbid(child, inner) {
+			return true
+		}
+	}
+	return f.Required && values.NullN() > 0
+}
+
+// partOf returns the values of a nested column's child, and those of them that belong to a row.
+func partOf(values arrow.Array, child, row int) (inner arrow.Array, from, to int) {
+	if structs, ok := values.(*array.Struct); ok {
+		return structs.Field(child), row, row + 1
+	}
+	lists := values.(array.ListLike)
+	start, end := lists.ValueOffsets(row)
+	if maps, ok := values.(*array.Map); ok {
+		return []arrow.Array{maps.Keys(), maps.Items()}[child], int(start), int(end)
+	}
+	return lists.ListValues(), int(start), int(end)
+}
+
+// writer is the output of one attempt.
+type writer struct {
+	*sink.TableWriter
+	fitter *fitter
+}
+
+// OnNote implements sink.Noter.
+func (w *writer) OnNote(tell func(*pb.Note)) { w.fitter.note = tell }
+
+// WriteRecords implements sink.Writer.
+func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
+	if batch.NumRows() == 0 { // its columns may be made up
+		return nil
+	}
+	fitted, err := w.fitter.fit(batch)
+	if err != nil {
+		return err
+	}
+	defer fitted.Release()
+	return w.TableWriter.WriteRecords(fitted)
+}
+
+// Finish implements sink.Writer.
+func (w *writer) Finish() (*workpb.Output, error) {
+	if w.fitter.table.planned.GetColumns() != nil {
+		return w.TableWriter.Finish(nil)
+	}
+	return w.TableWriter.Finish(toProto(w.fitter.columns))
+}

@@ -1,0 +1,137 @@
+package table
+
+import (
+	"context"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// chooseReplaced adds to a change the files that it replaces.
+func (t *Table) chooseReplaced(ctx context.Context, c *lake.Change) (err error) {
+	mode, repair := sink.ModeOf(t.job), t.job.GetRepair()
+	ofPartitions := mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+	switch {
+	case mode == pb.IfExists_IF_EXISTS_OVERWRITE:
+		return t.replacePlanned(ctx, c, lake.ReplacesAll)
+	case ofPartitions && repair == workpb.Repair_REPAIR_UNSPECIFIED:
+		return t.replacePlanned(ctx, c, lake.ReplacesPartitions)
+	case t.draft().GetReplacesResult() && t.draft().GetFound() != nil:
+		c.Remove, err = t.earlierTotals(ctx, c.Base)
+	case repair == workpb.Repair_REPAIR_REPLACE:
+		c.Remove, err = t.earlierFiles(ctx, c.Base)
+	}
+	if err == nil && ofPartitions {
+		err = t.checkPartitionsAreOwn(ctx, c)
+	}
+	return err
+}
+
+// replacePlanned makes a change replace a part of the snapshot that the planner has found. The commit then fails
+// if another writer has changed that part since.
+func (t *Table) replacePlanned(ctx context.Context, c *lake.Change, part lake.Replaces) (err error) {
+	if c.Replaces = part; t.planned.GetId() == "" {
+		c.Base = nil
+	} else if c.Base.Version != t.planned.GetVersion() {
+		c.Base, err = t.log.Snapshot(ctx, lake.At{Version: new(t.planned.GetVersion())})
+	}
+	return err
+}
+
+// split returns the files of a snapshot, which may be nil, that one of some owners has written, and the others.
+func (t *Table) split(ctx context.Context, s *lake.Snapshot, owners []string) (own, others []*lake.File, _ error) {
+	if s == nil {
+		return nil, nil, nil
+	}
+	for file, err := range t.log.Files(ctx, s) {
+		if err != nil {
+			return nil, nil, err
+		} else if slices.ContainsFunc(owners, func(owner string) bool { return sink.IsPartOf(file.Path, owner) }) {
+			own = append(own, file)
+		} else {
+			others = append(others, file)
+		}
+	}
+	return own, others, nil
+}
+
+// earlierTotals returns the files with a bookmark's totals. Another program's file may hold a part of them.
+func (t *Table) earlierTotals(ctx context.Context, s *lake.Snapshot) ([]*lake.File, error) {
+	own, others, err := t.split(ctx, s, t.draft().GetReplacedTags())
+	if at := slices.IndexFunc(others, func(f *lake.File) bool { return !strings.HasSuffix(f.Path, sink.TableExtension) }); at >= 0 {
+		return nil, processor.Fatal("the new totals must replace the earlier ones, but another program has written %s in the table %s, "+
+			"as a compaction does: compute all totals again with --overwrite", path.Base(others[at].Path), t.name)
+	}
+	return own, err
+}
+
+// checkEarlierCommits refuses to plan a job whose rows the table has, although its coordinator doesn't know that.
+func (t *Table) checkEarlierCommits(ctx context.Context) error {
+	if t.job.GetSpec().GetIncremental() { // its bookmark decides
+		return nil
+	}
+	last, err := t.lastEpoch(ctx, t.writer())
+	isKnown := func(c *workpb.Commit) bool { return c.GetRetry()+1 == stampOf(last) }
+	if err != nil || stampOf(last) == 0 || slices.ContainsFunc(t.job.GetCommits(), isKnown) {
+		return err
+	}
+	return processor.Fatal("the table %s has the rows of this job's last try, which was stopped after its commit: another try would double them", t.name)
+}
+
+// commitNames returns the owners of the files that a job's earlier commits have written, and the number of those files.
+func (t *Table) commitNames() (owners []string, files int64) {
+	for _, c := range t.job.GetCommits() {
+		owners, files = append(owners, sink.CommitName(t.job.GetJobId(), c.GetRetry())), files+c.GetFiles()
+	}
+	return owners, files
+}
+
+// earlierFiles returns the files that a retry replaces. It fails unless the table has them as they were written.
+func (t *Table) earlierFiles(ctx context.Context, s *lake.Snapshot) ([]*lake.File, error) {
+	owners, written := t.commitNames()
+	if t.isIceberg() && written > 0 {
+		return nil, processor.Fatal("this retry must replace the job's rows, because a step combines the records or unites their columns, "+
+			"but Millrace only appends to Iceberg tables: delete the job's rows from %s, and run it again", t.name)
+	}
+	own, _, err := t.split(ctx, s, owners)
+	own = slices.DeleteFunc(own, func(f *lake.File) bool { return len(f.Deletes) > 0 })
+	if err == nil && int64(len(own)) != written {
+		err = t.stale(fmt.Sprintf("it has %d of the job's %d files unchanged", len(own), written))
+	}
+	return own, err
+}
+
+// checkPartitionsAreOwn refuses a retry that adds to a partition whose rows are all another writer's. They may be
+// older than the job, which has set all of its own aside, or newer.
+func (t *Table) checkPartitionsAreOwn(ctx context.Context, c *lake.Change) error {
+	owners, _ := t.commitNames()
+	own, others, err := t.split(ctx, c.Base, owners)
+	if err != nil || t.draft() != nil {
+		return err
+	}
+	foreign := map[string]bool{}
+	for _, file := range others {
+		foreign[partitionOf(c, file)] = true
+	}
+	for _, file := range own {
+		delete(foreign, partitionOf(c, file))
+	}
+	for _, file := range c.Add {
+		if foreign[partitionOf(c, file)] {
+			return t.stale("another writer's rows fill the partition " + path.Base(path.Dir(file.Path)))
+		}
+	}
+	return nil
+}
+
+func (t *Table) stale(change string) error {
+	return processor.InputGone("the table %s is not as the job has left it (%s), so a retry could double rows or bring old ones back: "+
+		"run the job again, or only the records that were set aside", t.name, change)
+}

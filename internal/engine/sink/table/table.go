@@ -1,0 +1,223 @@
+// Package table is the sink of Delta and Iceberg tables. It gives records the table's columns, and decides which
+// files a commit adds, replaces and gives up. Package sink writes the files, and package lake the log.
+package table
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io/fs"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/lake"
+	"github.com/millrace/millrace/internal/engine/lake/delta"
+	"github.com/millrace/millrace/internal/engine/lake/iceberg"
+	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Table is one job's output table. It is a sink.Target and a sink.Marked, and the sink.Gatherer of a stream.
+type Table struct {
+	roots   *roots.Roots
+	rules   *network.Rules
+	job     *workpb.JobContext
+	name    string // a folder, or a URL in a catalog
+	format  pb.Format
+	planned *workpb.OutputTable // nil before the job is planned
+
+	log    lake.Committer // see open
+	epochs sink.Gatherer  // see stream
+}
+
+// Known returns the format of a job's output table, if its spec or its plan shows that it has one.
+func Known(job *workpb.JobContext) pb.Format {
+	if job.GetPlan().GetOutputTable() != nil {
+		return cmp.Or(jobspec.TableFormat(job.GetSpec().GetSink()), pb.Format_FORMAT_DELTA)
+	}
+	return jobspec.TableFormat(job.GetSpec().GetSink())
+}
+
+// Detect returns the format of an output, if it is a table. It reports no error, because a folder's own checks do.
+func Detect(ctx context.Context, r *roots.Roots, to *pb.Sink) pb.Format {
+	if named := jobspec.TableFormat(to); named != pb.Format_FORMAT_UNSPECIFIED || to.GetFiles() == nil {
+		return named
+	}
+	for _, err := range lake.In(r).List(ctx, location.Join(to.GetFiles().GetFolder(), "_delta_log"), "") {
+		if err == nil {
+			return pb.Format_FORMAT_DELTA
+		}
+	}
+	return pb.Format_FORMAT_UNSPECIFIED
+}
+
+// New returns a job's output as a table, within a worker's roots and addresses. It reads nothing.
+func New(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) *Table {
+	return &Table{
+		roots: r, rules: rules, job: job, name: job.GetSpec().GetSink().GetFiles().GetFolder(),
+		format: cmp.Or(Known(job), pb.Format_FORMAT_DELTA), planned: job.GetPlan().GetOutputTable(),
+	}
+}
+
+func (t *Table) isIceberg() bool { return t.format == pb.Format_FORMAT_ICEBERG }
+
+// open sets t.log on first use. An attempt that only writes files needs no catalog.
+func (t *Table) open() (err error) {
+	switch {
+	case t.log != nil:
+	case t.isIceberg():
+		t.log, err = iceberg.InCatalog(lake.In(t.roots), t.rules, t.name)
+	default:
+		var folder string
+		folder, err = location.Abs(location.Clean(t.name))
+		t.log = delta.Open(lake.In(t.roots), folder)
+	}
+	return err
+}
+
+// current returns the current snapshot; nil if there is no table.
+func (t *Table) current(ctx context.Context) (*lake.Snapshot, error) {
+	if err := t.open(); err != nil {
+		return nil, err
+	}
+	s, err := t.log.Snapshot(ctx, lake.At{})
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return s, err
+}
+
+// lastEpoch returns the last epoch that a writer has committed, or -1.
+func (t *Table) lastEpoch(ctx context.Context, writer string) (int64, error) {
+	if err := t.open(); err != nil {
+		return 0, err
+	}
+	return t.log.Committed(ctx, writer)
+}
+
+// dataPath returns the folder for the data files of a table in a folder. A Delta table's comes from the spec,
+// because the plan is another worker's.
+func (t *Table) dataPath(folder string) string {
+	if t.isIceberg() {
+		return location.Join(folder, "data")
+	}
+	path, _ := location.Abs(location.Clean(t.name)) // open reports the error
+	return path
+}
+
+func (t *Table) dataIn(folder string) sink.TableFolder {
+	return sink.InTable(t.roots, t.job, t.dataPath(folder), t.format)
+}
+
+// data returns the folder for the data files of a planned job.
+func (t *Table) data() sink.TableFolder { return t.dataIn(t.planned.GetFolder()) }
+
+// Describe returns the table as it is now, and its partition columns. It refuses one that can't be written to.
+func (t *Table) Describe(ctx context.Context) (_ *workpb.OutputTable, partitionBy []string, _ error) {
+	s, err := t.current(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	if s != nil {
+		return &workpb.OutputTable{Folder: s.Folder, Id: s.ID, Version: s.Version, Columns: toProto(s.Columns)}, s.PartitionBy, t.log.CheckWritable(s)
+	}
+	folder, err := t.log.NewFolder(ctx)
+	if err == nil && !t.isIceberg() {
+		err = t.checkUnused(ctx, folder)
+	}
+	return &workpb.OutputTable{Folder: folder}, nil, err
+}
+
+// checkUnused refuses to make a Delta table of a folder with other files. A vacuum would delete them.
+func (t *Table) checkUnused(ctx context.Context, folder string) error {
+	if err := source.CheckUnmanaged(ctx, t.roots, location.Dir(folder)); err != nil {
+		return err
+	}
+	var other string
+	err := t.dataIn(folder).Walk(ctx, func(name string, _ time.Time) {
+		isHidden := strings.HasPrefix(name, "_") || strings.HasPrefix(name, ".")
+		if !isHidden && !strings.HasSuffix(name, sink.TableExtension) {
+			other = name
+		}
+	})
+	if err != nil || other == "" {
+		return err
+	}
+	return processor.Fatal("the output folder %s holds %s, but is no Delta table: choose an empty folder; to convert files, name them as the input", t.name, other)
+}
+
+// Check implements sink.Sink.
+func (t *Table) Check(ctx context.Context) error {
+	s, err := t.current(ctx)
+	if err != nil {
+		return err
+	}
+	if err := t.checkEarlierCommits(ctx); err != nil {
+		return err
+	}
+	if t.job.GetRepair() == workpb.Repair_REPAIR_REPLACE {
+		_, err = t.earlierFiles(ctx, s)
+	}
+	return cmp.Or(err, t.checkEmpty(ctx, s))
+}
+
+// checkEmpty refuses a table with rows, unless the job says what happens to them. The snapshot may be nil.
+func (t *Table) checkEmpty(ctx context.Context, s *lake.Snapshot) error {
+	if sink.ModeOf(t.job) != pb.IfExists_IF_EXISTS_UNSPECIFIED {
+		return nil
+	}
+	if has, err := t.hasFiles(ctx, s); err != nil || !has {
+		return err
+	}
+	kind := note.DeltaNotEmpty
+	if t.isIceberg() {
+		kind = note.IcebergNotEmpty
+	}
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, kind.New("name", t.name))
+}
+
+// hasFiles reports whether a snapshot, which may be nil, has a data file.
+func (t *Table) hasFiles(ctx context.Context, s *lake.Snapshot) (bool, error) {
+	if s != nil {
+		for _, err := range t.log.Files(ctx, s) {
+			return err == nil, err
+		}
+	}
+	return false, nil
+}
+
+// Begin implements sink.Target.
+func (t *Table) Begin(ctx context.Context, worker, attempt string, _ []*workpb.Split) (sink.Writer, error) {
+	files, err := t.data().Begin(ctx, worker, attempt)
+	if err != nil {
+		return nil, err
+	}
+	return &writer{TableWriter: files, fitter: t.newFitter()}, nil
+}
+
+// List implements sink.Target. The list's Remove has the markers of the bookmarks that the commit ends.
+func (t *Table) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
+	list := &workpb.CommitList{Files: files}
+	if found := t.draft().GetFound(); found != nil {
+		list.Remove = [][]byte{[]byte(markerName(found))}
+	}
+	if sink.ModeOf(t.job) == pb.IfExists_IF_EXISTS_OVERWRITE { // a marker must not outlast its rows
+		all, err := t.listMarkers(ctx, t.planned.GetFolder())
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range slices.DeleteFunc(all, t.isOwnMarker) {
+			list.Remove = append(list.Remove, []byte(markerName(m)))
+		}
+	}
+	return list, t.data().Verify(files)
+}

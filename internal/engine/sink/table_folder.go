@@ -1,0 +1,324 @@
+package sink
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// TableExtension ends the names of the data files that Millrace writes for a Delta or Iceberg table.
+const TableExtension = ".millrace.parquet"
+
+// TableFolder holds one job's files in the folder of a Delta or Iceberg table. It doesn't know the table's log, and
+// so doesn't decide which files stay: package table does that. Names are relative to the folder.
+//
+// On a file system, attempts write into the staging folder, and Publish renames the winners. A bucket can't rename,
+// so each object gets its final name at once, and the staging folder only has an empty object that announces it.
+type TableFolder interface {
+	// Mark is Target.Mark. The marker ends with the suffix, unless another planner was first.
+	Mark(ctx context.Context, suffix string) (string, error)
+	// Begin is Target.Begin.
+	Begin(ctx context.Context, worker, attempt string) (*TableWriter, error)
+	// Verify fails unless a TableWriter of this job could have made the files, which other workers describe.
+	Verify(files []*workpb.OutputFile) error
+	// Staged returns the path of a name in the staging folder.
+	Staged(name string) string
+	// Publish gives files their final names. It fails unless the staging folder has the job's marker.
+	Publish(ctx context.Context, files []*workpb.OutputFile) error
+	// Tail returns the last n bytes of a published file.
+	Tail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error)
+	// Unmark removes the marker, so that Publish fails from now on.
+	Unmark(ctx context.Context) error
+	// Clear removes the staging folder and all data files of the job, except the winners if they are kept.
+	Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error
+	// Remove deletes the files that exist.
+	Remove(ctx context.Context, names []string) error
+	// Walk visits each file below the folder, except staged ones.
+	Walk(ctx context.Context, visit func(name string, modified time.Time)) error
+	// Epochs returns the sink of a stream.
+	Epochs(log TableLog) Gatherer
+}
+
+// InTable returns a job's part of a table's folder, below a worker's roots. It touches no file.
+func InTable(r *roots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
+	l := layoutOf(r, job)
+	l.path, l.mode, l.extension, l.keepsPartitions = folder, appends, TableExtension, kind == pb.Format_FORMAT_ICEBERG
+	l.owner, l.repair, l.draft = cmp.Or(l.draft.GetMarker().GetTag(), l.job), repair{}, nil // the log decides on these
+	if job.GetSpec().GetFollow() == nil {
+		l.job += "-table" // the Discard of a plain folder must leave it alone
+	}
+	if location.IsURL(folder) {
+		return bucketTable{inBucket(r, l)}
+	}
+	return diskTable{onDisk(r, l)}
+}
+
+// IsPartOf reports whether a file of a table was written by a job's commit, or by a bookmark's commit with a tag.
+func IsPartOf(file, owner string) bool {
+	rest, ok := strings.CutPrefix(path.Base(file), "part-"+owner+".")
+	return ok && strings.HasSuffix(rest, TableExtension)
+}
+
+// dataName returns the final name of a staged file in a partition's folder. It has a part of the marker, because a
+// job that was started anew repeats its attempts' names.
+func (f *layout) dataName(partition, aside string) string {
+	return filepath.Join(partition, fmt.Sprintf("part-%s.%.8s-%s%s", f.owner, f.marker, aside, TableExtension))
+}
+
+// Verify implements TableFolder.
+func (f *layout) Verify(files []*workpb.OutputFile) error {
+	if len(f.partitionBy) > 0 && len(files) > maxPartitions {
+		return f.tooManyPartitions()
+	}
+	for _, file := range files {
+		partition := filepath.Dir(file.GetName())
+		isOwn := isPlainName(file.GetAside()) && file.GetName() == f.dataName(partition, file.GetAside())
+		if !isOwn || !isBelow(file.GetName()) || !f.isPartition(partition, false) {
+			return f.forged(file.GetName())
+		}
+	}
+	return nil
+}
+
+// Staged implements TableFolder.
+func (f *layout) Staged(name string) string { return location.Join(f.path, f.hidden(), name) }
+
+// checkDataNames refuses names that a damaged staging folder could have, before their files are removed.
+func (f *layout) checkDataNames(names ...string) error {
+	for _, name := range names {
+		if !isBelow(name) || !strings.HasSuffix(name, TableExtension) {
+			return f.forged(name)
+		}
+	}
+	return nil
+}
+
+// diskTable is the TableFolder of a file system.
+type diskTable struct{ *Folder }
+
+// Mark implements TableFolder.
+func (d diskTable) Mark(ctx context.Context, suffix string) (string, error) {
+	d.suffix = suffix
+	return d.Folder.Mark(ctx)
+}
+
+// Begin implements TableFolder.
+func (d diskTable) Begin(ctx context.Context, worker, attempt string) (*TableWriter, error) {
+	w, err := d.Folder.Begin(ctx, worker, attempt, nil)
+	if err != nil {
+		return nil, err
+	}
+	return newTableWriter(ctx, w.(*fileWriter)), nil
+}
+
+// Publish implements TableFolder.
+func (d diskTable) Publish(_ context.Context, files []*workpb.OutputFile) error {
+	staging, err := d.find()
+	if err != nil {
+		return err
+	}
+	return d.moveOut(staging, files)
+}
+
+// Tail implements TableFolder.
+func (d diskTable) Tail(_ context.Context, file *workpb.OutputFile, n int64) ([]byte, error) {
+	from, err := d.roots.Open(filepath.Join(d.path, file.GetName()))
+	if err != nil {
+		return nil, err
+	}
+	defer from.Close()
+	return io.ReadAll(io.NewSectionReader(from, file.GetBytes()-n, n+1)) // one more byte shows a longer file
+}
+
+// Unmark implements TableFolder.
+func (d diskTable) Unmark(context.Context) error {
+	if d.checkOwn(d.Staged("")) != nil {
+		return nil
+	}
+	return d.roots.RemoveAll(d.Staged(markerName))
+}
+
+// Clear implements TableFolder.
+func (d diskTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
+	if d.checkOwn(d.Staged("")) != nil {
+		return nil
+	}
+	if keep {
+		winners = nil
+	}
+	for _, file := range winners { // the staged name goes first, because a late Publish may still rename it
+		if err := d.checkDataNames(file.GetName()); err != nil || !isPlainName(file.GetAside()) {
+			return d.forged(file.GetName())
+		}
+		if err := d.Remove(ctx, []string{filepath.Join(d.hidden(), file.GetAside()), file.GetName()}); err != nil {
+			return err
+		}
+	}
+	return d.roots.RemoveAll(d.Staged(""))
+}
+
+// Remove implements TableFolder.
+func (d diskTable) Remove(_ context.Context, names []string) error {
+	for _, name := range names {
+		if !isBelow(name) || d.crossesLink(name) {
+			return d.forged(name)
+		}
+		if err := missingIsNil(d.roots.Remove(filepath.Join(d.path, name))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Walk implements TableFolder.
+func (d diskTable) Walk(ctx context.Context, visit func(string, time.Time)) error {
+	return d.walk(ctx, visit)
+}
+
+// bucketTable is the TableFolder of a bucket.
+type bucketTable struct{ *bucketFolder }
+
+// announcedName is the folder, in the staging folder, that announces the data files.
+const announcedName = "files/"
+
+// Mark implements TableFolder.
+func (b bucketTable) Mark(ctx context.Context, suffix string) (string, error) {
+	b.suffix = suffix
+	return b.bucketFolder.Mark(ctx)
+}
+
+// Begin implements TableFolder.
+func (b bucketTable) Begin(ctx context.Context, worker, attempt string) (*TableWriter, error) {
+	w, err := b.bucketFolder.Begin(ctx, worker, attempt, nil)
+	if err != nil {
+		return nil, err
+	}
+	files := w.(*fileWriter)
+	files.staging.abandon(nil)
+	files.staging = finalNames{newUploader(ctx, announcing{b.bucket, b}, b.prefix), files}
+	return newTableWriter(ctx, files), nil
+}
+
+// finalNames is a stager that gives each file its final name.
+type finalNames struct {
+	*uploader
+	of *fileWriter
+}
+
+func (s finalNames) create(aside string) error {
+	return s.uploader.create(s.of.folder.dataName(s.of.info.GetName(), aside))
+}
+
+// announcing is a bucket in which Clear can find each new object without listing the table.
+type announcing struct {
+	bucket.Bucket
+	table bucketTable
+}
+
+// Create implements bucket.Bucket.
+func (a announcing) Create(ctx context.Context, key string, content io.Reader) error {
+	name := strings.TrimPrefix(key, a.table.prefix)
+	announcement := a.table.staged(announcedName + name)
+	if len(announcement) > maxKeyBytes {
+		return processor.Fatal("the key of %.100s… in %s would be too long: use shorter values for the partitions", name, a.table.path)
+	}
+	if err := a.Bucket.Create(ctx, announcement, bytes.NewReader(nil)); err != nil {
+		return err
+	}
+	return a.Bucket.Create(ctx, key, content)
+}
+
+// Publish implements TableFolder.
+func (b bucketTable) Publish(ctx context.Context, _ []*workpb.OutputFile) error {
+	return b.checkMarker(ctx)
+}
+
+// Tail implements TableFolder.
+func (b bucketTable) Tail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error) {
+	from, err := b.bucket.Read(ctx, bucket.Object{Key: b.prefix + file.GetName()}, file.GetBytes()-n, n+1)
+	if err != nil {
+		return nil, err
+	}
+	defer from.Close()
+	return io.ReadAll(from)
+}
+
+// Unmark implements TableFolder.
+func (b bucketTable) Unmark(ctx context.Context) error {
+	if b.refused != nil { // this worker has written nothing
+		return nil
+	}
+	if _, err := b.bucket.Stat(ctx, b.staged(markerName)); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return b.bucket.Delete(ctx, b.staged(markerName))
+}
+
+// Clear implements TableFolder. The announcements go before the rest of the staging folder, which names the
+// winners. Otherwise a later call could take those for losers.
+func (b bucketTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
+	if b.refused != nil {
+		return nil
+	}
+	keys, err := b.stagedKeys(ctx)
+	if err != nil || len(keys) == 0 {
+		return err
+	}
+	kept := map[string]bool{}
+	for _, file := range winners {
+		kept[file.GetName()] = keep
+	}
+	var names, announcements, rest []string
+	for _, key := range keys {
+		if name, ok := strings.CutPrefix(key, b.staged(announcedName)); ok {
+			names, announcements = append(names, name), append(announcements, key)
+		} else {
+			rest = append(rest, key)
+		}
+	}
+	if err := b.checkDataNames(names...); err != nil {
+		return err
+	}
+	if err := b.Remove(ctx, slices.DeleteFunc(names, func(name string) bool { return kept[name] })); err != nil {
+		return err
+	}
+	if err := b.bucket.Delete(ctx, announcements...); err != nil {
+		return err
+	}
+	return b.bucket.Delete(ctx, rest...)
+}
+
+// Remove implements TableFolder.
+func (b bucketTable) Remove(ctx context.Context, names []string) error {
+	keys := make([]string, len(names))
+	for i, name := range names {
+		if keys[i] = b.prefix + name; !isBelow(name) {
+			return b.forged(name)
+		}
+	}
+	return b.bucket.Delete(ctx, keys...)
+}
+
+// Walk implements TableFolder.
+func (b bucketTable) Walk(ctx context.Context, visit func(string, time.Time)) error {
+	if b.refused != nil {
+		return b.refused
+	}
+	return b.walk(ctx, visit)
+}

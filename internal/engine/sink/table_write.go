@@ -1,0 +1,85 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// TableWriter writes one attempt's records as the Parquet files of a table. The records must have the table's
+// columns, and be sorted by partition.
+type TableWriter struct {
+	*fileWriter
+	ctx     context.Context
+	encoder *partitioner
+}
+
+func newTableWriter(ctx context.Context, files *fileWriter) *TableWriter {
+	return &TableWriter{files, ctx, &partitioner{step: files.folder.encoding, options: files.folder.options(nil), out: files}}
+}
+
+// Write fails, because an earlier step must make records of a text.
+func (w *TableWriter) Write([]byte) (int, error) { return 0, errTextForTable() }
+
+func errTextForTable() error {
+	return processor.Fatal("a table needs columns, but the last stage writes text: declare its columns")
+}
+
+// WriteRecords implements Writer.
+func (w *TableWriter) WriteRecords(batch arrow.RecordBatch) error { return w.encoder.write(w.ctx, batch) }
+
+// Finish is Writer.Finish. The first file gets the columns, if there are any.
+func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error) {
+	if err := w.encoder.endFile(); err != nil {
+		w.Abandon()
+		return nil, err
+	}
+	for _, file := range w.files {
+		file.Name, file.Columns, columns = w.folder.dataName(file.GetName(), file.GetAside()), columns, nil
+	}
+	return w.fileWriter.Finish()
+}
+
+// TableLog is the log of a table that a stream writes to. An epoch is decided by its manifest, as in any folder,
+// and then added to the log. So an epoch without rows, which only moves the mark, makes no version of the table.
+type TableLog interface {
+	// LastEpoch returns the number of the stream's last epoch in the log, or -1.
+	LastEpoch(ctx context.Context) (int64, error)
+	// AddEpoch adds an epoch's files, which are in place. It does nothing if the log has that epoch or a later one.
+	AddEpoch(ctx context.Context, number int64, files []*workpb.OutputFile) error
+}
+
+// Epochs implements TableFolder.
+func (e *epochs) Epochs(log TableLog) Gatherer {
+	e.log, e.fits = log, true
+	return e
+}
+
+// unlogged returns the files of the current epoch, unless the table's log has them.
+func (e *epochs) unlogged(ctx context.Context, files []*workpb.OutputFile) ([]*workpb.OutputFile, error) {
+	switch logged, err := e.log.LastEpoch(ctx); {
+	case err != nil, logged == int64(e.current.number):
+		return nil, err
+	case logged < int64(e.current.number):
+		return files, nil
+	}
+	_, err := e.entriesUnlessFenced(ctx)
+	return nil, cmp.Or(err, error(processor.Fatal("%s in %s lacks the stream's last commits to the table: put that folder back, or start the stream anew with --overwrite",
+		e.output.progressName(), e.output.path)))
+}
+
+// logEpoch adds the current epoch's files to the table's log, if there is one.
+func (e *epochs) logEpoch(ctx context.Context, files []*workpb.OutputFile) error {
+	if e.log == nil || len(files) == 0 {
+		return nil
+	}
+	if err := e.log.AddEpoch(ctx, int64(e.current.number), files); err != nil {
+		return fmt.Errorf("commit to the table: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,134 @@
+//go:build linux && cgo
+
+package tables
+
+import (
+	"bufio"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+const racingJobs = 8
+
+// racer is one of the jobs. Its requests to the bucket of a Delta table, or to Iceberg's catalog, pass its own proxy.
+type racer struct {
+	*writer
+	proxy *storetest.Proxy
+	args  []string
+}
+
+func isCommit(r storetest.Request) bool {
+	isLog := strings.Contains(r.Key, "_delta_log/") && r.HTTP.Method == http.MethodPut
+	return isLog || strings.HasSuffix(r.Key, "/tables/t") && r.HTTP.Method == http.MethodPost
+}
+
+// The jobs are held until all have sent their first commit. Of each kind of job, one is then killed before the server
+// gets its request, and one when the server has taken its commit. Their users repeat the command.
+func TestEightJobsCommitAtOnceBesideAnotherWriter(t *testing.T) {
+	inBothFormats(t, func(w *writer) {
+		server, table := "http://"+w.catalog, w.table("t")
+		if w.isDelta() {
+			b := storetest.NewBucket(w.T, "s3")
+			server, table = b.Server.Endpoint(), b.URL("t")
+			w.env = append(append(w.env, b.Env()...), "AWS_ENDPOINT_URL="+b.Endpoint, "AWS_ALLOW_HTTP=true")
+		}
+		w.millrace("run", "-o", table, "--output-format", map[bool]string{true: "delta", false: "iceberg"}[w.isDelta()], "SELECT 0::BIGINT AS id")
+		stopOther := w.startOtherWriter(table)
+
+		var arrived, jobs sync.WaitGroup
+		arrived.Add(racingJobs)
+		for n := range racingJobs {
+			r := w.newRacer(n, server, table)
+			jobs.Go(func() { r.race(n, &arrived) })
+		}
+		jobs.Wait()
+
+		w.expect(table, fmt.Sprintf("SELECT range AS id FROM range(-%s, %d)", stopOther(), 2*racingJobs+1))
+		w.verify()
+	})
+}
+
+// startOtherWriter returns once that writer has committed. The function stops it, and returns the number of its rows.
+func (w *writer) startOtherWriter(table string) (stop func() string) {
+	other := w.others("beside", table)
+	other.Stderr = os.Stderr
+	input, err := other.StdinPipe()
+	w.check(err)
+	output, err := other.StdoutPipe()
+	w.check(err)
+	w.check(other.Start())
+	lines := bufio.NewScanner(output)
+	if !lines.Scan() {
+		w.Fatal("the other writer has ended: ", other.Wait())
+	}
+	return func() string {
+		w.check(input.Close())
+		lines.Scan()
+		w.check(other.Wait())
+		return lines.Text()
+	}
+}
+
+// newRacer prepares job n, which has the IDs 2n+1 and 2n+2. Every second job is incremental.
+func (w *writer) newRacer(n int, server, table string) racer {
+	r := racer{writer: &writer{user: w.in(w.T)}, proxy: storetest.NewProxy(w.T, server)}
+	if w.isDelta() {
+		r.env = append(r.env, "AWS_ENDPOINT_URL="+r.proxy.Endpoint, "AWS_ENDPOINT_URL_S3="+r.proxy.Endpoint)
+	} else {
+		table = strings.Replace(table, w.catalog, strings.TrimPrefix(r.proxy.Endpoint, "http://"), 1)
+	}
+	name := fmt.Sprint("job", n)
+	w.write(name+"/a.csv", fmt.Sprintf("id\n%d\n%d\n", 2*n+1, 2*n+2))
+	r.args = []string{"run", "--append", "--key", name, "--store", name + "-store", "FROM input", name + "/", "-o", table}
+	if n%2 == 1 {
+		r.args = append(r.args, "--incremental")
+	}
+	return r
+}
+
+func (r racer) race(n int, arrived *sync.WaitGroup) {
+	arrive := sync.OnceFunc(arrived.Done)
+	defer arrive() // a job that fails earlier must not hold the others
+	first, started := r.command(r.args...), make(chan *exec.Cmd, 1)
+	kill := sync.OnceFunc(func() { _ = (<-started).Process.Kill() })
+	r.proxy.Hook(func(request storetest.Request) (fault storetest.Fault) {
+		if !isCommit(request) {
+			return fault
+		}
+		arrive()
+		arrived.Wait()
+		switch n / 2 {
+		case 0:
+			kill()
+			fault.Drop = true
+		case 1:
+			fault.Answered = func(answer *http.Response) {
+				if answer.StatusCode == http.StatusOK {
+					kill()
+				}
+			}
+		}
+		return fault
+	})
+	var log strings.Builder
+	first.Stderr = &log
+	if err := first.Start(); err != nil {
+		r.Error(err)
+		return
+	}
+	started <- first
+	if err, isKilled := first.Wait(), n/2 < 2; (err != nil) != isKilled || isKilled && first.ProcessState.Exited() {
+		r.Errorf("job %d ended with %v:\n%s", n, err, &log)
+	}
+	r.proxy.Hook(nil)
+	if out, err := r.command(r.args...).CombinedOutput(); err != nil {
+		r.Errorf("job %d, repeated: %v\n%s", n, err, out)
+	}
+}

@@ -1,0 +1,143 @@
+"""The other programs that use a table which Millrace writes. TABLE is a Delta table's location, or an iceberg:// URL.
+
+    written.py check [TABLE QUERY FILTERS]...   prints each reader whose rows differ from DuckDB's answer to the query
+    written.py beside TABLE                     appends negative IDs and compacts, until its input ends
+
+FILTERS are conditions with ; between them. Each reader gets them too, so that it skips files by their statistics.
+If SPARK_JARS names a folder, Spark is one of the readers.
+"""
+
+import functools
+import glob
+import itertools
+import os
+import select
+import sys
+import tempfile
+from importlib.resources import files
+
+import duckdb
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+db = duckdb.connect()
+
+
+def delta(table):
+    from deltalake import DeltaTable
+
+    return DeltaTable(table)
+
+
+def iceberg(table):
+    from pyiceberg.catalog.rest import RestCatalog
+
+    host, namespace, name = table.split("/")[2:]
+    return RestCatalog("lake", uri=f"http://{host}").load_table((namespace, name))
+
+
+@functools.cache
+def extension(name):
+    db.load_extension(f"{files('duckdb_extension_' + name)}/extensions/v{duckdb.__version__}/{name}.duckdb_extension")
+
+
+def by_deltalake(table, where):
+    from deltalake import QueryBuilder
+
+    return pa.table(QueryBuilder().register("t", delta(table)).execute(f"SELECT * FROM t WHERE {where}").read_all())
+
+
+def by_pyiceberg(table, where):
+    return iceberg(table).scan(row_filter=where).to_arrow()
+
+
+def by_duckdb(table, where):
+    if not table.startswith("iceberg:"):
+        extension("delta")
+        return db.sql(f"FROM delta_scan('{table}') WHERE {where}").to_arrow_table()
+    extension("avro")
+    extension("iceberg")
+    with tempfile.NamedTemporaryFile("w", suffix=".metadata.json") as file:  # the catalog keeps it in no file
+        print(iceberg(table).metadata.model_dump_json(), file=file, flush=True)
+        return db.sql(f"FROM iceberg_scan('{file.name}') WHERE {where}").to_arrow_table()
+
+
+@functools.cache
+def spark():
+    from pyspark.sql import SparkSession
+
+    settings = {
+        "spark.driver.extraClassPath": ":".join(glob.glob(os.environ["SPARK_JARS"] + "/*.jar")),
+        "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
+        "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
+        "spark.sql.session.timeZone": "UTC",
+        "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
+        "spark.databricks.delta.snapshotPartitions": "1",
+        "spark.ui.enabled": "false",
+    }
+    return SparkSession.builder.master("local[1]").config(map=settings).getOrCreate()
+
+
+def by_spark(table, where):
+    name = f"delta.`{os.path.abspath(table)}`"
+    if table.startswith("iceberg:"):
+        host, namespace, name = table.split("/")[2:]
+        name, catalog = f"lake.{namespace}.{name}", "spark.sql.catalog.lake"
+        spark().conf.set(catalog, "org.apache.iceberg.spark.SparkCatalog")
+        for key, value in {"type": "rest", "uri": f"http://{host}", "io-impl": "org.apache.iceberg.hadoop.HadoopFileIO"}.items():
+            spark().conf.set(f"{catalog}.{key}", value)
+    with tempfile.TemporaryDirectory() as folder:
+        spark().sql(f"SELECT * FROM {name} WHERE {where}").write.parquet(f"{folder}/rows")
+        return pq.read_table(f"{folder}/rows")
+
+
+def rows(relation, like):
+    """Returns the rows as sorted texts, after a cast to the types of another relation."""
+    if relation.columns != like.columns:
+        return [f"the columns {relation.columns}"]
+    casts = ", ".join(f'"{name}"::{typ}::VARCHAR' for name, typ in zip(like.columns, like.types))
+    return sorted(map(repr, relation.project(casts).fetchall()))
+
+
+def check(*args):
+    for table, query, filters in zip(args[::3], args[1::3], args[2::3]):
+        readers = [by_pyiceberg if table.startswith("iceberg:") else by_deltalake]
+        if not table.startswith("s3:"):
+            readers += [by_duckdb] + [by_spark] * ("SPARK_JARS" in os.environ)
+        for reader, where in itertools.product(readers, ["true", *filter(None, filters.split(";"))]):
+            answer = db.sql(f"FROM ({query}) WHERE {where}")
+            got, want = rows(db.from_arrow(reader(table, where)), answer), rows(answer, answer)
+            if got != want:
+                print(f"{table} {reader.__name__} where {where}: {len(got)} rows, want {len(want)}")
+                print(f"  only there: {sorted({*got} - {*want})[:3]}\n  missing: {sorted({*want} - {*got})[:3]}")
+
+
+def beside(table):
+    """Prints `ready` after its first round, and the number of its rows at the end."""
+    from deltalake import write_deltalake
+    from deltalake.exceptions import CommitFailedError
+    from pyiceberg.exceptions import CommitFailedException, ValidationException
+
+    written = 0
+    while not written or not select.select([sys.stdin], [], [], 0.2)[0]:
+        row = pa.table({"id": [-written - 1]})
+        try:
+            if table.startswith("iceberg:"):
+                iceberg(table).append(row)
+                written += 1
+                current = iceberg(table)
+                current.overwrite(current.scan().to_arrow())
+            else:
+                write_deltalake(table, row, mode="append")
+                written += 1
+                delta(table).optimize.compact()
+        except (CommitFailedError, CommitFailedException, ValidationException):
+            continue
+        if written == 1:
+            print("ready", flush=True)
+    print(written)
+
+
+globals()[sys.argv[1]](*sys.argv[2:])
+sys.stdout.flush()
+os._exit(0)  # the threads of the readers' libraries may abort an ordinary exit

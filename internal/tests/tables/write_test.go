@@ -1,0 +1,193 @@
+//go:build linux && cgo
+
+package tables
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+// writer is a user who writes tables of one format.
+type writer struct {
+	*user
+	catalog string   // the address of Iceberg's catalog; empty for Delta
+	checks  []string // the arguments of written.py check
+}
+
+// inBothFormats runs a test for Delta and for Iceberg.
+func inBothFormats(t *testing.T, test func(*writer)) {
+	t.Parallel()
+	t.Run("delta", func(t *testing.T) { test(&writer{user: newUser(t)}) })
+	t.Run("iceberg", func(t *testing.T) {
+		u := newUser(t)
+		catalog, err := testservers.Iceberg(u.path("warehouse"))
+		if errors.Is(err, testservers.ErrMissing) {
+			t.Skip(err)
+		}
+		u.check(err)
+		t.Cleanup(func() { u.check(catalog.Close()) })
+		test(&writer{user: u, catalog: catalog.Address})
+	})
+}
+
+func (w *writer) isDelta() bool { return w.catalog == "" }
+
+// table returns a table's location.
+func (w *writer) table(name string) string {
+	if w.isDelta() {
+		return name
+	}
+	return "iceberg://" + w.catalog + "/db/" + name
+}
+
+// into returns the arguments of a run that adds to a table.
+func (w *writer) into(name string, args ...string) []string {
+	return append([]string{"run", "-o", w.table(name)}, args...)
+}
+
+// creating is into for a table that may not exist.
+func (w *writer) creating(name string, args ...string) []string {
+	if w.isDelta() {
+		args = append(args, "--output-format", "delta")
+	}
+	return w.into(name, args...)
+}
+
+// expect notes that a table should have a query's rows, also under some filters.
+func (w *writer) expect(table, query string, filters ...string) {
+	w.checks = append(w.checks, table, query, strings.Join(filters, ";"))
+}
+
+// verify lets the other readers check what is expected.
+func (w *writer) verify() {
+	w.Helper()
+	if differences := w.succeed(w.others(append([]string{"check"}, w.checks...)...)).out; differences != "" {
+		w.Error(differences)
+	}
+}
+
+func (w *writer) others(args ...string) *exec.Cmd {
+	script, err := filepath.Abs("testdata/written.py")
+	w.check(err)
+	return w.program(cmp.Or(os.Getenv("SPARK_PYTHON"), "python3"), append([]string{script}, args...)...)
+}
+
+// The rows with an id of 2 or 3 have NULL in the last columns.
+const everyType = `SELECT range AS id, [range, 0.5]::FLOAT[2] AS vector, v.* FROM range(6), LATERAL (SELECT IF(range IN (2, 3), NULL, {
+	yes: range % 2 = 0, tiny: (range - 3)::TINYINT, unsigned: (4294967295 - range)::UINTEGER, wide: (18446744073709551615 - range)::UBIGINT,
+	total: (range - 3)::HUGEINT * 10000000000000000000000, price: (range - 2.25)::DECIMAL(9, 2), single: (range / 10)::FLOAT,
+	ratio: IF(range = 4, 'nan'::DOUBLE, range / 3), "long text": repeat('é', 40) || range, word: 'w' || range, bytes: encode('b' || range),
+	day: DATE '1969-12-30' + range::INTEGER, local: TIMESTAMP '2026-01-02 03:04:05.678901' + to_hours(range),
+	instant: TIMESTAMPTZ '2026-01-02 03:04:05.678901+02' + to_hours(range), nanos: TIMESTAMP_NS '2026-01-02 03:04:05.678901',
+	kind: 'a'::ENUM('a', 'b'), doc: '{"a":1}'::JSON, uid: ('00000000-0000-0000-0000-00000000000' || range)::UUID,
+	nested: {a: [{b: range, c: NULL::VARCHAR}, NULL], m: MAP {'k': [range::UTINYINT]}}}) AS v)`
+
+const partitions = `SELECT range AS id, ['a/b é', 'x+y%20', NULL, 'NULL', 'k=v:1'][range % 5 + 1] AS place, DATE '2026-01-01' + (range % 2)::INTEGER AS day,
+	TIMESTAMPTZ '2026-01-02 03:04:05.25+02' AS since FROM range`
+
+// make tables runs this test with Spark as one more reader.
+func TestOthersReadWhatIsWritten(t *testing.T) {
+	inBothFormats(t, func(w *writer) {
+		w.millrace(w.creating("types", "--row-group-size", "2", everyType)...)
+		w.expect(w.table("types"), everyType, "word >= 'w5'", "word IS NULL", "price < -2.00", "day < '1969-12-31'", "id = 5")
+
+		w.millrace(w.creating("parts", "--partition-by", "place,day,since", partitions+"(20)")...)
+		w.millrace(w.into("parts", "--append", "SELECT since, day, place, id::INTEGER AS ID FROM ("+partitions+"(20, 30))")...)
+		want := partitions + "(30)"
+		if w.isDelta() {
+			w.millrace(w.into("parts", "--overwrite-partitions", partitions+"(40, 43)")...)
+			want += " WHERE id % 10 > 2 UNION ALL " + partitions + "(40, 43)"
+		}
+		w.expect(w.table("parts"), want, "place = 'a/b é'", "place IS NULL", "day = '2026-01-02'")
+
+		w.millrace(w.creating("empty", "SELECT 1 AS id WHERE false")...)
+		w.expect(w.table("empty"), "SELECT 1 AS id WHERE false")
+
+		w.write("embed.py", "class Embed:\n  def __call__(self, row): return {'id': row['id'], 'vector': [row['id'] / 2], 'about': {'words': 1}}\n")
+		for id := range 2 {
+			w.millrace(w.creating("docs", "--append", fmt.Sprintf("SELECT %d AS id", id))...)
+			w.millrace(w.creating("vectors", "--incremental", "--python", "embed.py:Embed", w.table("docs"))...)
+		}
+		w.expect(w.table("vectors"), "SELECT range AS id, [range / 2] AS vector, {words: 1} AS about FROM range(2)")
+
+		stream := w.command(w.creating("clicks", "--follow", "--partition-by", "day", "FROM input", "-")...)
+		stream.Stdin = strings.NewReader(`{"day":"2026-01-01","n":1}` + "\n" + `{"day":"2026-01-02","n":2}` + "\n")
+		w.succeed(stream)
+		w.expect(w.table("clicks"), "SELECT DATE '2026-01-01' + range::INTEGER AS day, range + 1 AS n FROM range(2)")
+		w.verify()
+	})
+}
+
+func TestRefusedWritesChangeNothing(t *testing.T) {
+	inBothFormats(t, func(w *writer) {
+		const row = "SELECT 1 AS id, 'a' AS k, {x: 1} AS s"
+		w.millrace(w.creating("t", "--partition-by", "k", row)...)
+		for text, args := range map[string][]string{
+			"is not empty":                         {row},
+			"is partitioned by k":                  {"--append", "--partition-by", "id", row},
+			`has no column "s.y"`:                  {"--append", "SELECT 'a' AS k, {x: 1, y: 2} AS s"},
+			`lacks the column "k"`:                 {"--append", "SELECT 1 AS id"},
+			`"1.5"): if values may change, select`: {"--append", "SELECT 1.5 AS id, 'a' AS k"},
+			"is parquet, but the output is":        {"--append", "--output-format", "parquet", row},
+		} {
+			w.refused(text, w.into("t", args...)...)
+		}
+		w.refused(`select CAST("span" AS VARCHAR[]) AS "span"`, w.creating("new", "SELECT [INTERVAL 1 DAY] AS span")...)
+		if w.isDelta() {
+			w.refused("nullif()", w.into("t", "--append", "SELECT 1 AS id, '' AS k")...)
+			w.write("plain/a.csv", "a\n1\n")
+			w.refused("holds a.csv, but is no Delta table", w.creating("plain", "--overwrite", row)...)
+			w.refused("only through a REST catalog", "run", "-o", "new/", "--output-format", "iceberg", row)
+		} else {
+			w.refused("only appends", w.into("t", "--overwrite", row)...)
+			w.refused(note.IcebergNotEmpty.New("name", w.table("t")).GetText(), w.into("t", row)...)
+		}
+		w.expect(w.table("t"), row)
+		w.verify()
+	})
+}
+
+func TestRetriesAndTotalsLeaveEachRowOnce(t *testing.T) {
+	inBothFormats(t, func(w *writer) {
+		w.write("in/a.csv", "id\n1\n2\n3\n")
+		w.write("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
+		partly := func(table string, args ...string) {
+			w.check(os.RemoveAll(w.path("mended")))
+			w.refused("", w.creating(table, append(args, "--max-bad", "1", "--retries", "0", "in/")...)...)
+			w.write("mended", "")
+		}
+		w.millrace(w.creating("added", "SELECT 0 AS id")...)
+		partly("added", "--append", "--python", "f.py:f")
+		w.millrace("retry")
+		w.expect(w.table("added"), "SELECT range AS id FROM range(4)")
+
+		const sum = "SELECT sum(id) AS total FROM input"
+		if partly("replaced", "--python", "f.py:f", "--sql", sum); !w.isDelta() {
+			w.refused("only appends", "retry")
+			w.refused("only appends", w.into("totals", "--incremental", sum, "in/")...)
+			w.verify()
+			return
+		}
+		w.millrace("retry")
+		w.expect("replaced", "SELECT 6 AS total")
+
+		w.millrace(w.creating("totals", "--incremental", sum, "in/")...)
+		w.write("in/b.csv", "id\n4\n")
+		w.millrace(w.into("totals", "--incremental", sum, "in/")...)
+		w.expect("totals", "SELECT 10 AS total")
+
+		w.millrace(w.creating("own", "FROM input", "in/")...)
+		w.millrace(w.into("own", "--overwrite", "SELECT id * 2 AS id FROM 'own'")...)
+		w.expect("own", "SELECT range * 2 AS id FROM range(1, 5)")
+		w.verify()
+	})
+}

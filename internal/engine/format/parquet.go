@@ -264,6 +264,9 @@ func (e *parquetEncoder) appendFile(file []byte, statistics map[int]*metadata.En
 			footer.RowGroups[0].Columns[k].MetaData.Statistics = stats.ToThrift()
 		}
 	}
+	for _, group := range footer.RowGroups {
+		group.Ordinal = nil // only encrypted files need it, and Rust's reader refuses a file in which only some have one
+	}
 	data := file[:start]
 	if e.footer == nil {
 		e.footer = footer
@@ -285,7 +288,6 @@ func moveRowGroups(footer *metadata.FileMetaData, distance int64) {
 		}
 	}
 	for _, group := range footer.RowGroups {
-		group.Ordinal = nil // only encrypted files need it
 		move(group.FileOffset)
 		for _, column := range group.Columns {
 			move(&column.FileOffset)

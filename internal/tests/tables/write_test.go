@@ -162,7 +162,7 @@ func TestRetriesAndTotalsLeaveEachRowOnce(t *testing.T) {
 		w.write("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
 		partly := func(table string, args ...string) {
 			w.check(os.RemoveAll(w.path("mended")))
-			w.refused("", w.creating(table, append(args, "--max-bad", "1", "--retries", "0", "in/")...)...)
+			w.refused("set aside", w.creating(table, append(args, "--max-bad", "1", "--retries", "0", "in/")...)...)
 			w.write("mended", "")
 		}
 		w.millrace(w.creating("added", "SELECT 0 AS id")...)

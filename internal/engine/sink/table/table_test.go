@@ -270,7 +270,7 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 		l.want(0, 1, 4)
 
 		l.run(l.job("plain", overwrites), 5)
-		wantNext(own, "marker_missing")
+		wantNext(own, "output_unmarked")
 	})
 }
 

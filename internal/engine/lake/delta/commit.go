@@ -190,10 +190,11 @@ func (t *Table) newAdd(s *schema, file *lake.File) (*add, error) {
 	return a, nil
 }
 
-// escape returns a relative path as a URI. A colon would make its start look like a scheme.
-func escape(path string) string {
-	return strings.ReplaceAll((&url.URL{Path: path}).EscapedPath(), ":", "%3A")
-}
+// escape returns a relative path as a URI, spelled as deltalake would. When that library updates a file that has
+// another spelling, it fails to remove the old rows. Only a colon differs: it could look like the end of a scheme.
+func escape(path string) string { return respelled.Replace((&url.URL{Path: path}).EscapedPath()) }
+
+var respelled = strings.NewReplacer("%21", "!", "%27", "'", "%28", "(", "%29", ")", ":", "%3A")
 
 // partitionKey identifies a file's partition, however its writer spells the values.
 func (d *draft) partitionKey(a *add) string {

@@ -91,7 +91,7 @@ func parseSchema(p *protocol, m *metadata) (_ *schema, err error) {
 	for _, name := range m.PartitionColumns {
 		c := byName[sqlname.Fold(name)]
 		if c == nil || s.columns[c.stored] == nil {
-			return nil, fmt.Errorf("has a damaged log: it can't be partitioned by %.200q", name)
+			return nil, fmt.Errorf("can't be partitioned by %.200q", name)
 		}
 		s.partitions, s.partitionBy = append(s.partitions, c), append(s.partitionBy, c.name)
 		delete(s.columns, c.stored)
@@ -140,7 +140,7 @@ func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.F
 			isValid, taken[key] = isValid && !taken[key], true
 		}
 		if !isValid {
-			return nil, fmt.Errorf("has a damaged log: the column %.200q lacks a name or an ID of its own", prefix+name)
+			return nil, fmt.Errorf("has the column %.200q, which lacks a name or an ID of its own", prefix+name)
 		}
 		if err := s.noteRules(f, prefix+name); err != nil {
 			return nil, err
@@ -172,8 +172,8 @@ func typeChanges(field any) []any {
 	return member[[]any](member[object](field, "metadata"), "delta.typeChanges")
 }
 
-// integerDigits has the decimal digits that the protocol reserves for each type of integer.
-var integerDigits = map[string]int{"byte": 10, "short": 10, "integer": 10, "long": 20}
+// integerDigits has the decimal digits of each type of integer.
+var integerDigits = map[string]int{"byte": 3, "short": 5, "integer": 10, "long": 19}
 
 // wider lists the types that a type may become, except decimals.
 var wider = map[string][]string{
@@ -222,29 +222,16 @@ func (s *schema) parseType(name string, of, nullable any, path string, depth int
 	return f, err
 }
 
-// CheckColumns refuses columns with which no table can be created.
-func CheckColumns(columns []lake.Field, partitionBy []string) error {
-	_, _, err := describe(columns, partitionBy)
-	return err
-}
-
 // describe returns the protocol and the metadata of a new table, without its ID.
 func describe(columns []lake.Field, partitionBy []string) (*protocol, *metadata, error) {
 	p := &protocol{ReaderVersion: 1, WriterVersion: 2}
-	root, err := formatType(lake.Field{Type: "STRUCT", Children: columns}, "", p)
+	root, err := formatType(lake.Field{Type: "STRUCT", Children: columns}, p)
 	if err != nil {
 		return nil, nil, err
 	}
 	text, _ := json.Marshal(root) // it has only strings and booleans
-	m := &metadata{Schema: string(text), PartitionColumns: []string{}, Configuration: map[string]string{}}
+	m := &metadata{Schema: string(text), PartitionColumns: append([]string{}, partitionBy...), Configuration: map[string]string{}}
 	m.Format.Provider, m.Format.Options = "parquet", map[string]string{}
-	for _, name := range partitionBy {
-		i := slices.IndexFunc(columns, func(f lake.Field) bool { return sqlname.Equal(f.Name, name) })
-		if i < 0 || len(columns[i].Children) > 0 || columns[i].Type == "BLOB" {
-			return nil, nil, processor.Fatal("a Delta table can't be partitioned by %s: choose a column of numbers, text, dates or times", name)
-		}
-		m.PartitionColumns = append(m.PartitionColumns, columns[i].Name)
-	}
 	if len(partitionBy) >= len(columns) {
 		return nil, nil, processor.Fatal("a Delta table needs a column that it is not partitioned by")
 	}
@@ -252,18 +239,10 @@ func describe(columns []lake.Field, partitionBy []string) (*protocol, *metadata,
 }
 
 // formatType returns a field's type as a schema has it, and adds the features that it needs to the protocol.
-func formatType(f lake.Field, path string, p *protocol) (_ any, err error) {
-	children, taken := make([]any, len(f.Children)), map[string]bool{}
+func formatType(f lake.Field, p *protocol) (_ any, err error) {
+	children := make([]any, len(f.Children))
 	for i, child := range f.Children {
-		inner := path
-		if f.Type == "STRUCT" {
-			inner = strings.TrimPrefix(path+"."+child.Name, ".")
-			if child.Name == "" || taken[sqlname.Fold(child.Name)] {
-				return nil, processor.Fatal("each column of a Delta table needs a name of its own: rename %q", inner)
-			}
-			taken[sqlname.Fold(child.Name)] = true
-		}
-		if children[i], err = formatType(child, inner, p); err != nil {
+		if children[i], err = formatType(child, p); err != nil {
 			return nil, err
 		}
 	}
@@ -279,8 +258,6 @@ func formatType(f lake.Field, path string, p *protocol) (_ any, err error) {
 		return object{"type": "map", "keyType": children[0], "valueType": children[1], "valueContainsNull": !f.Children[1].Required}, nil
 	case "TIMESTAMP":
 		*p = protocol{readerWithFeatures, writerWithFeatures, []string{"timestampNtz"}, []string{"appendOnly", "invariants", "timestampNtz"}}
-	case "TIMESTAMPTZ":
-		return "timestamp", nil
 	}
 	for name, duckType := range primitives {
 		if duckType == f.Type {
@@ -290,11 +267,5 @@ func formatType(f lake.Field, path string, p *protocol) (_ any, err error) {
 	if c := plain(sqlname.Fold(f.Type)); c != nil && c.kind == "decimal" {
 		return sqlname.Fold(c.duckType()), nil
 	}
-	return nil, processor.Fatal("Delta has no type for the column %s, which is %s: cast it to %s", path, f.Type, cmp.Or(casts[f.Type], "VARCHAR"))
-}
-
-// casts has the nearest type that Delta has, where that is not VARCHAR.
-var casts = map[string]string{
-	"UTINYINT": "SMALLINT", "USMALLINT": "INTEGER", "UINTEGER": "BIGINT", "UBIGINT": "DECIMAL(20,0)", "HUGEINT": "DECIMAL(38,0)", "UHUGEINT": "DECIMAL(38,0)",
-	"TIMESTAMP_S": "TIMESTAMP", "TIMESTAMP_MS": "TIMESTAMP", "TIMESTAMP_NS": "TIMESTAMP",
+	return nil, processor.Fatal("Delta has no type for the column %s, which is %s", f.Name, f.Type)
 }

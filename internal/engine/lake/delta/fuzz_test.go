@@ -1,0 +1,104 @@
+package delta
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/engine/lake"
+)
+
+// useAll reads a table in every way, and writes to it. Each step must work, or give a short refusal.
+func useAll(t *testing.T, m *inMemory) {
+	check := func(files []*lake.File, err error) bool {
+		if got := outcome(nil, err); strings.HasPrefix(got, "failed: ") || strings.Contains(got, "%!") && !m.has("%!") {
+			t.Fatal(got)
+		}
+		for _, file := range files {
+			paths := []string{file.Path}
+			for _, d := range file.Deletes {
+				if _, _ = Deleted(t.Context(), m, d); d.Inline == nil {
+					paths = append(paths, d.Path)
+				}
+			}
+			for _, path := range paths {
+				if !strings.HasPrefix(path, folder+"/") || strings.Contains(path+"/", "/../") {
+					t.Fatalf("%q is outside the table", path)
+				}
+			}
+		}
+		return err == nil
+	}
+	table := Open(m, folder)
+	s, err := table.Snapshot(t.Context(), lake.At{})
+	if !check(nil, err) {
+		return
+	}
+	check(collect(table.Appended(t.Context(), s.Version-1, s)))
+	files, err := collect(table.Files(t.Context(), s))
+	if !check(files, err) {
+		return
+	}
+	must(table.writeCheckpoint(t.Context(), table.latest))
+	expect(t, outcome(filesAt(t, m, lake.At{})), outcome(files, nil))
+	check(nil, table.Commit(t.Context(), &lake.Change{Writer: "fuzzer", Base: s, Replaces: lake.ReplacesAll}))
+}
+
+func (m *inMemory) has(text string) bool {
+	for _, content := range m.files {
+		if bytes.Contains(content, []byte(text)) {
+			return true
+		}
+	}
+	return false
+}
+
+func FuzzCommits(f *testing.F) {
+	for _, c := range logs {
+		f.Add([]byte(c.commits[0]), []byte(append(c.commits[1:], "{}")[0]))
+	}
+	for _, name := range sparkTables {
+		m := copyOf(name)
+		f.Add(m.files[log+commitName(0)], m.files[log+commitName(1)])
+	}
+	f.Fuzz(func(t *testing.T, first, second []byte) { useAll(t, withCommits(string(first), string(second))) })
+}
+
+// FuzzCheckpoint overwrites a few bytes, because nearly all inserted ones would only break the file's offsets.
+func FuzzCheckpoint(f *testing.F) {
+	ours := withCommits(created+with(added("a"), vectorA)+added("b"), removed("b"))
+	table := Open(ours, folder)
+	must(table.writeCheckpoint(f.Context(), must(table.current(f.Context()))))
+	tables := []*inMemory{ours, copyOf("vectors"), copyOf("types"), copyOf("sidecars"), copyOf("sidecars")}
+	parts := []string{".checkpoint.", ".checkpoint.", ".checkpoint.", ".checkpoint.", "_sidecars/"}
+	for i := range uint8(len(tables)) {
+		f.Add(i, uint16(0), []byte{})
+		f.Add(i, uint16(300), []byte{0xFF, 0xFF, 0xFF, 0x7F})
+	}
+	f.Fuzz(func(t *testing.T, which uint8, fromEnd uint16, patch []byte) {
+		i, m := int(which)%len(tables), withCommits()
+		for path, content := range tables[i].files {
+			m.files[path] = bytes.Clone(content)
+		}
+		content := m.files[m.named(parts[i])]
+		copy(content[len(content)-1-int(fromEnd)%len(content):], patch)
+		useAll(t, m)
+	})
+}
+
+func FuzzVector(f *testing.F) {
+	m := copyOf("vectors")
+	for _, file := range must(filesAt(f, m, lake.At{})) {
+		for _, d := range file.Deletes {
+			f.Add(m.files[d.Path][d.Offset+4 : d.Offset+d.Length-4])
+		}
+	}
+	f.Fuzz(func(t *testing.T, encoded []byte) {
+		rows, err := Deleted(t.Context(), nil, lake.Deletes{Inline: encoded, Count: -1})
+		if err != nil {
+			expect(t, outcome(nil, err), "!is damaged")
+		} else if !rows.IsEmpty() && rows.Rank(rows.Maximum()) != rows.GetCardinality() {
+			t.Error("the rows are not in order")
+		}
+	})
+}

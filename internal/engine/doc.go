@@ -45,6 +45,9 @@
 //   - May a query's tables be divided in this way? Check in planner/bound/check.go.
 //   - Which columns does a query read? Uses in planner/bound/uses.go.
 //   - What is fetched of remote Parquet? Selection in planner/bound/scans.go, mayMatch in excerpt/prune.go.
+//   - Which field of a Delta or Iceberg table's file is a column? findField and widens in source/mapping.go.
+//   - How are deleted rows left out? storedRows in source/snapshot_read.go, renumbered in excerpt/lake.go, and
+//     notDeleted in processors/sql/lake.go.
 //   - Does a query get a virtual column, and which time do its clocks show? reach in planner/derive/virtual.go,
 //     FreezeClocks in duckdb/clock.go.
 //   - Which types may be the key of a range exchange? rangeTypes in planner/derive/sortkey.go.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -29,8 +30,14 @@ func (b *builder) addSideTables(ctx context.Context, records bool) error {
 	for _, t := range b.named {
 		fragments := t.GetFiles().GetFragments()
 		size, many := total(fragments), len(fragments) > protocol.MaxInlineFiles
-		if queried := slices.Contains(b.tables, t) || t.GetName() == b.plan.GetTable().GetName(); queried && (size > maxSharedBytes || many) {
+		queried := slices.Contains(b.tables, t) || t.GetName() == b.plan.GetTable().GetName()
+		needsLog := !records && t.GetFiles().GetLakeSchema() != nil
+		if unfit := size > maxSharedBytes || many || needsLog; queried && unfit {
 			continue
+		}
+		if needsLog {
+			return processor.Fatal("the table %s is a Delta or Iceberg table, whose files also hold deleted rows, so a program can't get them: "+
+				"write its rows to a Parquet file first, or join it in a query before the program", t.GetName())
 		}
 		if size > maxSideBytes || many {
 			return processor.Fatal("the table %s has %d bytes in %s, but programs and functions get at most 1 GiB in %d files: join it in a query",
@@ -59,6 +66,9 @@ func (b *builder) prepareSideTable(ctx context.Context, t *workpb.Table, records
 		}
 	}
 	if err := b.describeTable(ctx, t); err != nil {
+		return ofTable(t, err)
+	}
+	if err := source.CountRows(ctx, t.GetFiles().GetFragments(), source.Options{Roots: b.deps.Roots, Threads: b.deps.Threads}); err != nil {
 		return ofTable(t, err)
 	}
 	if !formats.Of(t.GetFiles().GetFormat()).Text {

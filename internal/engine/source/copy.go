@@ -18,10 +18,6 @@ import (
 // their paths below the deepest folder that has them all. It returns the copy if the table names one
 // file, and otherwise the folder.
 func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (path string, err error) {
-	if t.GetFiles().GetLakeSchema() != nil {
-		return "", processor.Fatal("a program can't get the files of a Delta or Iceberg table, because only its log says which " +
-			"rows and columns they hold: write the table to a Parquet file first, or join it in a query before the program")
-	}
 	fragments, err := tableFragments(ctx, t, o)
 	if err != nil || len(fragments) == 0 {
 		return folder, err

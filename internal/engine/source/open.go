@@ -66,8 +66,17 @@ func verify(file File, f *workpb.Fragment) error {
 // Changed returns the failure for a file that is no longer as it was listed.
 func Changed(f *workpb.Fragment) error { return gone(f, "has changed since it was planned") }
 
-// Current returns a copy of a fragment with the size, time and version that its file has now.
+// Current returns a copy of a fragment with the size, time and version that its file has now. The fragment of a
+// Delta or Iceberg table has only a size.
 func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
+	now, err := stat(ctx, f, in)
+	if now.GetLake() != nil {
+		now.ModifiedUnixNanos, now.Version = 0, ""
+	}
+	return now, err
+}
+
+func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
 	now := proto.CloneOf(f)
 	if atOrigin(f, in) {
 		o, err := in.Origin().Stat(ctx, f.GetPath())

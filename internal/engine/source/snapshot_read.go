@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io/fs"
 	"math"
+	"slices"
 	"sort"
 	"sync"
 
@@ -189,6 +190,11 @@ func (m *memo[V]) get(table, item [sha256.Size]byte, compute func() (_ V, bytes 
 
 // lakeFile reads the footer and the deleted rows of a table's file, and compares their counts with the log's.
 func (r *Reader) lakeFile(ctx context.Context, f *workpb.Fragment) (*processor.LakeFile, error) {
+	fields := r.lake.GetFields()
+	isAstray := func(v *workpb.LakeValue) bool { return int(v.GetColumn()) >= len(fields) }
+	if len(fields) != len(r.input.Columns) || slices.ContainsFunc(f.GetLake().GetValues(), isAstray) {
+		return nil, processor.Fatal("the plan is invalid: it doesn't describe the columns of %s", f.GetPath())
+	}
 	return lakeFiles.get(r.lake.digest(), digestOf(f), func() (*processor.LakeFile, int, error) {
 		stored, rows, err := r.options.lakeFooter(ctx, f, r.lake.GetTableId())
 		if err != nil {
@@ -202,11 +208,8 @@ func (r *Reader) lakeFile(ctx context.Context, f *workpb.Fragment) (*processor.L
 		} else if n := int64(file.Deleted.GetCardinality()); n != rows-f.GetRecords() {
 			return nil, 0, damaged(f, "it has %d deleted rows, and not %d", n, rows-f.GetRecords())
 		}
-		fields, shape := r.lake.GetFields(), []byte(stored.String())
+		shape := []byte(stored.String())
 		for _, v := range f.GetLake().GetValues() {
-			if int(v.GetColumn()) >= len(fields) {
-				return nil, 0, processor.Fatal("the plan is invalid: %s has a value for no column", f.GetPath())
-			}
 			file.Values[fields[v.GetColumn()].GetName()], shape = v.Text, fmt.Append(shape, " ", v.GetColumn())
 		}
 		file.Mapping, err = mappings.get(r.lake.digest(), sha256.Sum256(shape), func() (*processor.Mapping, int, error) {

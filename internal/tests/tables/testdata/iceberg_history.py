@@ -24,7 +24,7 @@ PARTITIONS = [
     ("shop", transforms.IdentityTransform()),
     ("at", transforms.DayTransform()),
     ("id", transforms.TruncateTransform(7)),
-    ("id", transforms.BucketTransform(2)),
+    ("price", transforms.BucketTransform(2)),
 ]
 FILTERS = {
     "id >= 9 AND id < 16": lambda r: 9 <= r["id"] < 16,

@@ -117,31 +117,48 @@ func ReadFooter(ctx context.Context, o processor.Object) (*Footer, error) {
 	if known := footers.get(f.of); known != nil {
 		return known, nil
 	}
+	if err := f.read(ctx, o); err != nil {
+		return nil, err
+	}
+	footers.put(f)
+	return f, nil
+}
+
+// Check refuses a file whose footer would make a reader exhaust its memory. The name is for the message.
+func Check(ctx context.Context, name string, file *io.SectionReader) error {
+	f := &Footer{of: identity{url: name, size: file.Size()}}
+	return f.read(ctx, processor.Object{Size: file.Size(), Copy: func(_ context.Context, offset, length int64, to io.Writer) error {
+		_, err := io.CopyN(to, io.NewSectionReader(file, offset, length), length)
+		return err
+	}})
+}
+
+// read reads and checks the footer.
+func (f *Footer) read(ctx context.Context, o processor.Object) error {
 	first := o.Size
 	if first > smallFile {
 		first = tailBytes
 	}
 	if err := f.extendTail(ctx, o, max(first, 0)); err != nil {
-		return nil, err
+		return err
 	}
 	size, err := f.encodedSize()
 	if err != nil {
-		return nil, f.invalid(err)
+		return f.invalid(err)
 	}
 	if size+trailerBytes > first {
 		if err := largeFooters.Acquire(ctx, size); err != nil {
-			return nil, err
+			return err
 		}
 		defer largeFooters.Release(size)
 		if err := f.extendTail(ctx, o, size+trailerBytes); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	if err := f.decode(f.tail[int64(len(f.tail))-trailerBytes-size:][:size]); err != nil {
-		return nil, f.invalid(err)
+		return f.invalid(err)
 	}
-	footers.put(f)
-	return f, nil
+	return nil
 }
 
 // encodedSize reads the trailer.

@@ -1,7 +1,6 @@
 package delta
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -11,19 +10,10 @@ import (
 	"io/fs"
 	"log/slog"
 	"maps"
-	"reflect"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
-
-	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/memory"
-	"github.com/apache/arrow-go/v18/parquet"
-	"github.com/apache/arrow-go/v18/parquet/compress"
-	"github.com/apache/arrow-go/v18/parquet/file"
-	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	"github.com/millrace/millrace/internal/sqlname"
 )
@@ -31,8 +21,6 @@ import (
 const (
 	defaultInterval  = 100                // commits between two checkpoints
 	defaultRetention = 7 * 24 * time.Hour // of removes, which tell VACUUM what old versions still need
-	rowsPerBatch     = 4096
-	rowsPerGroup     = 1 << 16
 )
 
 // readCheckpoint passes a checkpoint's actions to apply. Of Parquet files, it reads only the given columns. It
@@ -97,104 +85,6 @@ func (t *Table) readPart(ctx context.Context, name string, columns []string, vis
 		return t.damaged("%.200q: %.300v", name, damage)
 	}
 	return nil
-}
-
-// watched keeps a failure of the storage, which Arrow's reader would report like damage.
-type watched struct {
-	io.ReaderAt
-	failure error
-}
-
-// ReadAt implements io.ReaderAt.
-func (w *watched) ReadAt(p []byte, offset int64) (int, error) {
-	n, err := w.ReaderAt.ReadAt(p, offset)
-	if err != nil && !errors.Is(err, io.EOF) {
-		w.failure = err
-	}
-	return n, err
-}
-
-func readParquet(ctx context.Context, in *io.SectionReader, columns []string, visit func(action) error) (err error) {
-	defer recoverAs(&err)
-	stored, err := file.NewParquetReader(in)
-	if err != nil {
-		return err
-	}
-	stored.MetaData().FileMetaData.KeyValueMetadata = nil // so that the types don't depend on the writer
-	leaves, err := leavesOf(stored, columns, in.Size())
-	if err != nil || len(leaves) == 0 {
-		return err
-	}
-	reader, err := pqarrow.NewFileReader(stored, pqarrow.ArrowReadProperties{BatchSize: rowsPerBatch}, memory.DefaultAllocator)
-	if err != nil {
-		return err
-	}
-	missing := stored.NumRows()
-	for group := range stored.NumRowGroups() {
-		batches, err := reader.GetRecordReader(ctx, leaves, []int{group})
-		if err != nil {
-			return err
-		}
-		for missing >= 0 && ctx.Err() == nil && batches.Next() {
-			missing -= batches.RecordBatch().NumRows()
-			if err := visitRows(batches.RecordBatch(), visit); err != nil {
-				return err
-			}
-		}
-		if err := batches.Err(); err != nil {
-			return err
-		}
-		batches.Release()
-	}
-	if missing != 0 {
-		return errors.New("its rows are not those that its footer counts")
-	}
-	return nil
-}
-
-// leavesOf returns the Parquet columns of some actions. It checks them first, because Arrow's reader allocates
-// what they ask for, in goroutines whose panics would end the process.
-func leavesOf(stored *file.Reader, columns []string, size int64) (leaves []int, _ error) {
-	meta := stored.MetaData()
-	if rows := stored.NumRows(); rows < 0 || rows > maxActions {
-		return nil, fmt.Errorf("it has %d rows, and the limit is %d", rows, maxActions)
-	}
-	for i := range meta.Schema.NumColumns() {
-		leaf := meta.Schema.Column(i)
-		path := leaf.ColumnPath()
-		// Arrow reads INT96 as nanoseconds, which overflow outside the years 1678 to 2262.
-		isUnused := leaf.PhysicalType() == parquet.Types.Int96 || slices.Contains(path, "partitionValues_parsed")
-		if isUnused || !slices.Contains(columns, path[0]) {
-			continue
-		}
-		for group := range stored.NumRowGroups() {
-			chunk, err := meta.RowGroup(group).ColumnChunk(i)
-			if err != nil {
-				return nil, err
-			}
-			numbers := []int64{chunk.TotalCompressedSize(), chunk.DataPageOffset(), chunk.DictionaryPageOffset()}
-			if slices.Min(numbers) < 0 || slices.Max(numbers) > size || chunk.CryptoMetadata() != nil {
-				return nil, fmt.Errorf("its column %s is outside the file, or encrypted", path)
-			}
-		}
-		leaves = append(leaves, i)
-	}
-	return leaves, nil
-}
-
-func visitRows(batch arrow.RecordBatch, visit func(action) error) error {
-	rows := array.RecordToStructArray(batch)
-	defer rows.Release()
-	decode, err := decoderOf(rows, reflect.TypeFor[action]())
-	for i := 0; err == nil && i < rows.Len(); i++ {
-		var a action
-		if decode(i, reflect.ValueOf(&a).Elem()); a.count() > 1 {
-			return errors.New("a row has several actions")
-		} else if a.count() == 1 {
-			err = visit(a)
-		}
-	}
-	return err
 }
 
 // checkpointIfDue writes a checkpoint if enough commits have followed the last one. A failure is only logged: the
@@ -282,26 +172,4 @@ func (m *metadata) retention() (time.Duration, bool) {
 	n, err := strconv.ParseUint(number, 10, 13) // more weeks would overflow
 	unit := retentionUnits[strings.TrimSuffix(name, "s")]
 	return time.Duration(n) * unit, err == nil && unit > 0
-}
-
-func encodeCheckpoint(actions []action) ([]byte, error) {
-	rows := array.NewStructBuilder(memory.DefaultAllocator, arrowType(reflect.TypeFor[action]()).(*arrow.StructType))
-	defer rows.Release()
-	schema := arrow.NewSchema(rows.Type().(*arrow.StructType).Fields(), nil)
-	properties := parquet.NewWriterProperties(parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryDefault(false))
-	var content bytes.Buffer
-	writer, err := pqarrow.NewFileWriter(schema, &content, properties, pqarrow.DefaultWriterProps())
-	if err != nil {
-		return nil, err
-	}
-	for group := range slices.Chunk(actions, rowsPerGroup) {
-		for _, a := range group {
-			encode(rows, reflect.ValueOf(a))
-		}
-		if err := writer.Write(array.RecordFromStructArray(rows.NewStructArray(), schema)); err != nil {
-			return nil, err
-		}
-	}
-	err = writer.Close()
-	return content.Bytes(), err
 }

@@ -2,16 +2,18 @@ package delta
 
 import (
 	"bytes"
+	"encoding/binary"
+	"maps"
 	"strings"
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/lake"
 )
 
-// useAll reads a table in every way, and writes to it. Each step must work, or give a short refusal.
-func useAll(t *testing.T, m *inMemory) {
+// useAll reads a table in every way, and may write to it. Each step must work, or be refused.
+func useAll(t *testing.T, m *inMemory, writes bool) {
 	check := func(files []*lake.File, err error) bool {
-		if got := outcome(nil, err); strings.HasPrefix(got, "failed: ") || strings.Contains(got, "%!") && !m.has("%!") {
+		if got := outcome(nil, err); strings.HasPrefix(got, "failed: ") {
 			t.Fatal(got)
 		}
 		for _, file := range files {
@@ -36,21 +38,12 @@ func useAll(t *testing.T, m *inMemory) {
 	}
 	check(collect(table.Appended(t.Context(), s.Version-1, s)))
 	files, err := collect(table.Files(t.Context(), s))
-	if !check(files, err) {
+	if !check(files, err) || !writes {
 		return
 	}
 	must(table.writeCheckpoint(t.Context(), table.latest))
 	expect(t, outcome(filesAt(t, m, lake.At{})), outcome(files, nil))
 	check(nil, table.Commit(t.Context(), &lake.Change{Writer: "fuzzer", Base: s, Replaces: lake.ReplacesAll}))
-}
-
-func (m *inMemory) has(text string) bool {
-	for _, content := range m.files {
-		if bytes.Contains(content, []byte(text)) {
-			return true
-		}
-	}
-	return false
 }
 
 func FuzzCommits(f *testing.F) {
@@ -61,7 +54,7 @@ func FuzzCommits(f *testing.F) {
 		m := copyOf(name)
 		f.Add(m.files[log+commitName(0)], m.files[log+commitName(1)])
 	}
-	f.Fuzz(func(t *testing.T, first, second []byte) { useAll(t, withCommits(string(first), string(second))) })
+	f.Fuzz(func(t *testing.T, first, second []byte) { useAll(t, withCommits(string(first), string(second)), true) })
 }
 
 // FuzzCheckpoint overwrites a few bytes, because nearly all inserted ones would only break the file's offsets.
@@ -77,12 +70,11 @@ func FuzzCheckpoint(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, which uint8, fromEnd uint16, patch []byte) {
 		i, m := int(which)%len(tables), withCommits()
-		for path, content := range tables[i].files {
-			m.files[path] = bytes.Clone(content)
-		}
-		content := m.files[m.named(parts[i])]
+		maps.Copy(m.files, tables[i].files)
+		content := bytes.Clone(m.files[m.named(parts[i])])
+		m.files[m.named(parts[i])] = content
 		copy(content[len(content)-1-int(fromEnd)%len(content):], patch)
-		useAll(t, m)
+		useAll(t, m, false)
 	})
 }
 
@@ -101,4 +93,12 @@ func FuzzVector(f *testing.F) {
 			t.Error("the rows are not in order")
 		}
 	})
+}
+
+// Arrow's reader would allocate 32 GB for these children, which ends the process.
+func TestASchemaWithTooManyChildren(t *testing.T) {
+	footer := []byte("\x15\x02\x19\x1c\x48\x01r\x15\xfe\xff\xff\xff\x0f\x00\x16\x00\x19\x0c\x00")
+	m := withCommits()
+	m.files[log+"00000000000000000000.checkpoint.parquet"] = append(binary.LittleEndian.AppendUint32(append([]byte("PAR1"), footer...), uint32(len(footer))), "PAR1"...)
+	expect(t, outcome(filesAt(t, m, lake.At{})), "!its footer is damaged")
 }

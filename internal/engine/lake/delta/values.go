@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -119,13 +120,8 @@ func (c *column) canonicalDecimal(text string) (string, bool) {
 
 // parseTime reads a timestamp. One without a zone is in UTC, because the log doesn't have its writer's zone.
 func parseTime(text string) (time.Time, bool) {
-	text = strings.Replace(text, " ", "T", 1)
-	for _, layout := range []string{time.RFC3339, "2006-01-02T15:04:05", "2006-01-02T15:04:05Z07", "2006-01-02T15:04:05Z07:00:00", time.DateOnly} {
-		if at, err := time.Parse(layout, text); err == nil {
-			return at.UTC(), true
-		}
-	}
-	return time.Time{}, false
+	at, ok := lake.ParseTime(text, time.UTC)
+	return at.UTC(), ok
 }
 
 func (c *column) formatTime(at time.Time) string {

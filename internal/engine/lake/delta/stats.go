@@ -18,6 +18,10 @@ const (
 	prefixLength = 32
 	// exactDigits is the number of decimal digits that a double holds. Some writers pass decimals through one.
 	exactDigits = 15
+	// lastJulianYear is the last year for which Spark may use the Julian calendar.
+	lastJulianYear = 1582
+	// lastYearOfOddZones is the last year in which a time zone's offset had seconds.
+	lastYearOfOddZones = 1972
 )
 
 // readStats returns a file's number of rows, or -1, and its bounds. Statistics are optional, so it ignores
@@ -82,6 +86,9 @@ func count(text string) int64 {
 // bound turns a minimum or a maximum, in JSON, into a bound that holds for every writer. It returns nil if there
 // is none.
 func (s *schema) bound(c *column, value string, isUpper bool) *string {
+	if c.kind == "timestamp" || c.kind == "timestamp_ntz" {
+		return c.timeBound(unquote(value), isUpper)
+	}
 	text, ok := c.canonical(unquote(value))
 	if !ok {
 		return nil
@@ -101,21 +108,27 @@ func (s *schema) bound(c *column, value string, isUpper bool) *string {
 		} else {
 			text = whole
 		}
-	case "timestamp", "timestamp_ntz": // writers cut off the microseconds, and the seconds of old time zones
-		at, _ := parseTime(text)
-		var margin time.Duration
-		if at.Year() < 1973 {
-			margin = time.Minute
-		}
-		if isUpper {
-			margin = -margin - 999*time.Microsecond
-		}
-		text, ok = c.formatTime(at.Add(-margin)), at.Year() > 1582 // Spark may have used the Julian calendar
 	}
 	if !ok {
 		return nil
 	}
 	return &text
+}
+
+// timeBound is bound for a timestamp. Writers cut off its microseconds, and the seconds of old time zones.
+func (c *column) timeBound(text string, isUpper bool) *string {
+	at, ok := parseTime(text)
+	if !ok || at.Year() <= lastJulianYear {
+		return nil
+	}
+	var margin time.Duration
+	if at.Year() <= lastYearOfOddZones {
+		margin = time.Minute
+	}
+	if isUpper {
+		return new(c.formatTime(at.Add(margin + 999*time.Microsecond)))
+	}
+	return new(c.formatTime(at.Add(-margin)))
 }
 
 // above returns a string that is greater than all strings with a prefix. It reports false if there is none.
@@ -224,7 +237,7 @@ func (c *column) statistic(bound *string, isUpper bool) any {
 		if isUpper {
 			at = at.Add(999 * time.Microsecond)
 		}
-		if at.Year() <= 1582 || at.Year() > 9999 {
+		if at.Year() <= lastJulianYear || at.Year() > 9999 {
 			return nil
 		} else if c.kind == "timestamp" {
 			return at.Format("2006-01-02T15:04:05.000Z")

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -120,8 +119,18 @@ func (c *column) canonicalDecimal(text string) (string, bool) {
 
 // parseTime reads a timestamp. One without a zone is in UTC, because the log doesn't have its writer's zone.
 func parseTime(text string) (time.Time, bool) {
-	at, ok := lake.ParseTime(text, time.UTC)
-	return at.UTC(), ok
+	// Every form is brought to RFC 3339. To try several layouts would double the time that it takes to list a table.
+	text = strings.Replace(text, " ", "T", 1)
+	if len(text) == len(time.DateOnly) {
+		text += "T00:00:00"
+	}
+	if zone := strings.LastIndexAny(text, "Z+-"); zone < len(time.DateOnly) {
+		text += "Z"
+	} else if len(text)-zone == len("+01") {
+		text += ":00"
+	}
+	at, err := time.Parse(time.RFC3339, text)
+	return at.UTC(), err == nil
 }
 
 func (c *column) formatTime(at time.Time) string {

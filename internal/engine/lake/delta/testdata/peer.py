@@ -203,10 +203,11 @@ def compare_appended(reading, after, is_refused):
         assert_same(reading, ours(reading), "(FROM later ANTI JOIN earlier USING (id))")
 
 
-for line in sys.stdin:
-    function, *arguments = json.loads(line)
-    try:
-        answer = {"Result": globals()[function](*arguments)}
-    except BaseException:
-        answer = {"Error": traceback.format_exc()}
-    print(json.dumps(answer), flush=True)
+if __name__ == "__main__":
+    for line in sys.stdin:
+        function, *arguments = json.loads(line)
+        try:
+            answer = {"Result": globals()[function](*arguments)}
+        except BaseException:
+            answer = {"Error": traceback.format_exc()}
+        print(json.dumps(answer), flush=True)

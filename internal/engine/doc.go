@@ -4,6 +4,7 @@
 //	planner      makes a job's plan; script and catalog find a query's tables,
 //	             bound decides where a query may be split, and derive writes the parts
 //	source       lists files, and opens parts of them
+//	lake         reads and writes the logs of Delta and Iceberg tables
 //	fileid       knows a file from run to run
 //	excerpt      fetches what a query needs of remote Parquet files
 //	reader       decodes CSV, JSON and lines into Arrow batches
@@ -27,6 +28,10 @@
 //   - Which format has a file? peek in source/sniff.go, FormatOfText in source/content.go.
 //   - Which code reads and writes a format? formatCodecs in format/codec.go.
 //   - Which files are refused? foreignFormats in source/foreign.go, lakeFormats in source/lake.go.
+//   - Is a source a Delta or Iceberg table, and which snapshot is read? FindLake in source/lake_find.go, open in
+//     planner/lakes.go.
+//   - Which files of such a table does a job read? skipLakeFiles in planner/lakes_skip.go, MayMatch in lake/skip.go,
+//     listAppended in planner/increment_lake.go.
 //   - Which folders give columns? Folders in source/list.go, addFolders in planner/folders.go.
 //   - Is a file new, grown, renamed or changed? Compare in fileid/compare.go, findMoves in fileid/moves.go.
 //   - Which records does an incremental job read? selectFiles in planner/increment_select.go, Unread in

@@ -6,7 +6,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -42,6 +44,31 @@ func TestOnlyTheJobDecidesWhetherAProgramGetsArguments(t *testing.T) {
 			if (err == nil) != (asked == planned) {
 				t.Errorf("asked %v, planned %v: %v", asked, planned, err)
 			}
+		}
+	}
+}
+
+func TestVerifyKeepsToATablesFolder(t *testing.T) {
+	folder := t.TempDir()
+	const log = `{"protocol":{"minReaderVersion":1,"minWriterVersion":2}}
+{"metaData":{"id":"1","format":{"provider":"parquet"},"partitionColumns":[],"schemaString":"{\"type\":\"struct\",\"fields\":[{\"name\":\"a\",\"type\":\"long\"}]}"}}`
+	if err := lake.In(nil).Create(t.Context(), folder+"/t/_delta_log/00000000000000000000.json", []byte(log)); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []struct {
+		entry, file, deletes string
+		honest               bool
+	}{
+		{"/t?version=0", "/t/_k=1/a.parquet", "/t/a.bin", true},
+		{"/t", "/u/a.parquet", "/t/a.bin", false},
+		{"/t", "/t/a.parquet", "/u/a.bin", false},
+		{"/t?version=0", "/t/../u/a.parquet", "/t/a.bin", false},
+		{"/u", "/u/.hidden", "/u/a.bin", false},
+	} {
+		scope, _ := source.ScopeOf(&pb.Source{Files: []string{folder + c.entry}})
+		f := &workpb.Fragment{Path: folder + c.file, Lake: &workpb.LakeFile{Deletes: []*workpb.LakeDeletes{{Path: folder + c.deletes}}}}
+		if err := VerifyFragment(t.Context(), f, scope, "the source", Deps{}); (err == nil) != c.honest {
+			t.Errorf("%v: %v", c, err)
 		}
 	}
 }

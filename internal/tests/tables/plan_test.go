@@ -1,0 +1,285 @@
+//go:build linux && cgo
+
+package tables
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+// shop is a user with the tables of testdata/snapshots.py.
+type shop struct {
+	*user
+	catalog   string // its address
+	Snapshots []string
+	Answers   [][]string // the IDs that pass each of the filters
+}
+
+// filters are conditions on the table facts, each with the number of its four files that are skipped.
+var filters = []struct {
+	condition      string
+	delta, iceberg int
+}{
+	{"day >= '2026-01-01'", 3, 3},
+	{"year(day) = 2025", 3, 2},
+	{"day IS NULL", 3, 3},
+	{"id IN (9, 20) AND name IS NOT NULL", 2, 2},
+	{"id = 19 OR price > 1.5", 0, 0},
+	{"name > repeat('x', 70)", 3, 3},
+	{"name IS NULL", 3, 3},
+	{"price <= -0.25", 2, 2},
+	{"ratio > 100", 0, 0},
+	{"ratio <= 1.1::FLOAT", 2, 2},
+	{"seen = '2026-01-03 08:30:00.999999'", 3, 3},
+	{"id > 39", 4, 4},
+}
+
+func TestPlanning(t *testing.T) {
+	s := &shop{user: newUser(t)}
+	server, err := testservers.Iceberg(s.path("warehouse"))
+	if errors.Is(err, testservers.ErrMissing) {
+		t.Skip(err)
+	}
+	s.check(err)
+	t.Cleanup(func() { s.check(server.Close()) })
+	script, err := filepath.Abs("testdata/snapshots.py")
+	s.check(err)
+	args := []string{script, server.Address}
+	for _, f := range filters {
+		args = append(args, f.condition)
+	}
+	s.catalog = server.Address
+	s.check(json.Unmarshal([]byte(s.succeed(s.program("python3", args...)).out), s))
+	for name, test := range map[string]func(shop){
+		"names": shop.names, "refusals": shop.refusals, "filters": shop.filters, "requests": shop.requests,
+		"incremental": shop.incremental, "retried": shop.retried, "restarted": shop.restarted, "cluster": shop.cluster,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			own := *s
+			own.user = s.in(t)
+			test(own)
+		})
+	}
+}
+
+func (s shop) url(table string) string { return "iceberg://" + s.catalog + "/shop/" + table }
+
+// gives runs a command whose result is one column of CSV, and compares its sorted values.
+func (s shop) gives(want string, args ...string) {
+	s.Helper()
+	got := strings.Fields(s.millrace(args...))[1:]
+	if slices.Sort(got); strings.Join(got, " ") != want {
+		s.Errorf("%q gives %q, want %s", args, got, want)
+	}
+}
+
+func (s shop) names() {
+	const metadata = "warehouse/shop/orders/metadata/v1.metadata.json"
+	for from, want := range map[string]string{
+		"'orders'":           "2 3 4",
+		"'orders?version=1'": "1 2 3",
+		"delta_scan('orders', version = 0) JOIN 'orders/' o USING (id)":                        "2",
+		"'orders' AT (VERSION => 0) ANTI JOIN t AT (VERSION => 4) USING (id)":                  "1",
+		"'orders' o(id) AT (TIMESTAMP => TIMESTAMP '2999-01-01 07:00')":                        "2 3 4",
+		"'" + s.url("orders") + "'":                                                            "2 3 4",
+		"'" + s.url("orders") + "' AT (VERSION => " + s.Snapshots[0] + ")":                     "1 2",
+		"iceberg_scan('" + metadata + "', snapshot_from_id = " + s.Snapshots[1] + ")":          "1 2 3",
+		"'empty' e FULL JOIN '" + s.url("empty") + "' USING (id) FULL JOIN 'other' USING (id)": "7",
+	} {
+		s.gives(want, "run", "--table", "t=orders", "SELECT id FROM "+from)
+	}
+	s.gives("2 3 4", "run", "FROM input", metadata)
+	s.gives("0", "run", "SELECT count(*) FROM input", s.url("empty"))
+	var described struct {
+		Format, Version string
+		Records         int
+	}
+	s.check(json.Unmarshal([]byte(s.millrace("describe", "--json", "orders?versionAsOf=2")), &described))
+	if got := fmt.Sprint(described); got != "{delta 2 4}" {
+		s.Errorf("describe says %s", got)
+	}
+}
+
+func (s shop) refusals() {
+	for text, args := range map[string][]string{
+		"name its folder alone":       {"FROM 'facts/day=2025-01-01'"},
+		"is a Delta table":            {"FROM input", "orders", "other"},
+		"version-hint.text":           {"FROM 'warehouse/shop/orders'"},
+		"only one Delta or Iceberg":   {"FROM delta_scan(['orders', 'other'])"},
+		"is no Delta or Iceberg":      {"FROM 'warehouse' AT (VERSION => 1)"},
+		"AT needs a table's path":     {"FROM input AT (VERSION => 1)", "orders"},
+		"AT (VERSION => 3)":           {"FROM 'orders' VERSION AS OF 1"},
+		"one version or one":          {"FROM 'orders?version=1' AT (VERSION => 2)"},
+		"write it as in":              {"FROM input", "orders?timestamp=yesterday"},
+		"can't use their paths":       {"--command", "wc -c {}", "orders"},
+		"a stream can't follow":       {"--follow", "FROM input", "orders"},
+		"as in 'orders?version=4'":    {"--follow", "FROM input, 'orders'", "-"},
+		"a job can't hold credential": {"FROM input", s.url("orders?token=secret")},
+	} {
+		s.refused(text, append([]string{"run"}, args...)...)
+	}
+}
+
+// filters compares answers with DuckDB's over the same rows, and counts the skipped files.
+func (s shop) filters() {
+	for i, f := range filters {
+		for table, skipped := range map[string]int{"facts": f.delta, s.url("facts"): f.iceberg} {
+			args := []string{"run", "--time-zone", "Asia/Tokyo", "SELECT id FROM input WHERE " + f.condition + " ORDER BY id", table}
+			e := s.succeed(s.command(args...))
+			if got := strings.Fields(e.out)[1:]; !slices.Equal(got, s.Answers[i]) {
+				s.Errorf("%q gives %q, and DuckDB %q", args, got, s.Answers[i])
+			}
+			if want := fmt.Sprintf(": %d records", 2*(4-skipped)); !strings.Contains(e.log, want) {
+				s.Errorf("%q should read%s:\n%s", args, want, e.log)
+			}
+		}
+	}
+	// Each read of a table needs other files.
+	s.gives("0 39", "run", "SELECT id FROM 'facts' WHERE id = 0 UNION ALL SELECT id FROM 'facts' WHERE id = 39")
+	s.gives("0 39", "run", "--sql", "SELECT id FROM 'facts' WHERE id = 0", "--sql", "FROM input UNION ALL SELECT id FROM 'facts' WHERE id = 39")
+}
+
+// requests shows that a skipped file costs no request, also in a joined table.
+func (s shop) requests() {
+	b := s.upload("facts/*/*")
+	s.write("one.csv", "one\n1\n")
+	for _, args := range [][]string{
+		{"SELECT id FROM input WHERE id BETWEEN 10 AND 29 AND year(day) = 2025", b.URL("facts")},
+		{"SELECT id FROM input, '" + b.URL("facts") + "' f WHERE id BETWEEN 10 AND 29 AND year(f.day) = 2025", "one.csv"},
+	} {
+		b.Reset()
+		s.gives("10 19", append([]string{"run"}, args...)...)
+		for _, r := range b.Requests() {
+			if strings.Contains(r.Key, "day=") && !strings.Contains(r.Key, "day=2025") || r.Key == "facts/" {
+				s.Errorf("%q has asked for %v", args, r)
+			}
+		}
+	}
+}
+
+// incremental replays the tables' histories by naming their versions.
+func (s shop) incremental() {
+	for output, versions := range map[string][]string{"of_delta": {"0", "2", "3", "4"}, "of_iceberg": {s.Snapshots[0], s.Snapshots[2], s.Snapshots[2], s.Snapshots[3]}} {
+		table := map[string]string{"of_delta": "orders", "of_iceberg": s.url("orders")}[output]
+		run := func(input string, more ...string) []string {
+			return append([]string{"run", "--incremental", "--json", "FROM input", input, "-o", output + "/", "--output-format", "csv"}, more...)
+		}
+		for _, version := range versions[:3] {
+			s.millrace(run(table + "?version=" + version)...)
+		}
+		s.failsWith(note.NotOnlyAppended, run(table)...)
+		s.failsWith(note.NotOnlyAppended, run(table+"?version="+versions[0])...)
+		s.failsWith(note.OtherTable, run("other")...)
+		s.gives("1 2 3 4", "run", "FROM input", output)
+		s.millrace(run(table, "--overwrite")...)
+		s.millrace(run("other", "--if-changed", "keep")...)
+		s.gives("2 3 4 7", "run", "FROM input", output)
+	}
+	const totals = "SELECT sum(id) FROM 'growing' WHERE id NOT IN (FROM 'other?version=0')"
+	s.copyUpTo("growing", 0)
+	s.millrace("run", "--incremental", totals, "-o", "totals/")
+	s.copyUpTo("growing", 3)
+	s.millrace("run", "--incremental", totals, "-o", "totals/")
+	s.gives("10", "run", "FROM 'totals'")
+}
+
+// copyUpTo copies the Delta table orders as it was at a version.
+func (s shop) copyUpTo(folder string, version int) {
+	const script = "mkdir -p $0/_delta_log && cp -n orders/*.parquet $0 && cp -n orders/_delta_log/*[0-$1].json $0/_delta_log"
+	s.succeed(s.program("sh", "-c", script, folder, fmt.Sprint(version)))
+}
+
+// failsWith runs a command with --json, which must fail with a kind of note.
+func (s shop) failsWith(kind *note.Kind, args ...string) {
+	s.Helper()
+	if e := s.finish(s.command(args...)); e.status == 0 || !strings.Contains(e.out+e.log, kind.Name) {
+		s.Errorf("%q ended with %d, but should fail with %s:\n%s%s", args, e.status, kind.Name, e.out, e.log)
+	}
+}
+
+// retried changes a table between a job and its retry.
+func (s shop) retried() {
+	for _, flags := range [][]string{{"-o", "retried/"}, {"-o", "continued/", "--incremental"}} {
+		table := "before_" + strings.TrimSuffix(flags[1], "/")
+		s.copyUpTo(table, 0)
+		s.write("needs.py", "import os\ndef token(row):\n    assert row['id'] != 2 or os.environ['TOKEN']\n    return row\n")
+		s.refused("millrace retry", append([]string{"run", "--store", table + ".store", "--retries", "0", "--max-bad", "1", "--python", "needs.py:token", table}, flags...)...)
+		s.copyUpTo(table, 4)
+		s.millrace("retry", "--store", table+".store", "--env", "TOKEN=1")
+		s.gives("1 2", "run", "SELECT id FROM input", flags[1])
+	}
+}
+
+// restarted changes a table between a job's first plan and the value that disproves a guessed type.
+func (s shop) restarted() {
+	b := s.upload("orders/*.parquet", "orders/_delta_log/*0.json")
+	change := sync.OnceFunc(func() {
+		b.PutFile("orders/_delta_log/00000000000000000001.json", s.path("orders/_delta_log/00000000000000000001.json"))
+	})
+	b.Hook(func(r storetest.Request) (none storetest.Fault) {
+		if strings.HasSuffix(r.Key, ".parquet") {
+			change()
+		}
+		return none
+	})
+	s.write("late.csv", "n\n"+strings.Repeat("1\n", 1<<21)+"1.5\n")
+	s.gives("4.5", "run", "SELECT max(n) + (SELECT sum(id) FROM '"+b.URL("orders")+"') FROM input", "late.csv")
+	s.gives("1 2 3", "run", "FROM input", b.URL("orders"))
+}
+
+// upload copies files to a new bucket.
+func (s shop) upload(patterns ...string) *storetest.Bucket {
+	b := storetest.NewBucket(s.T, "s3")
+	s.env = append(s.env, b.Env()...)
+	for _, pattern := range patterns {
+		files, err := filepath.Glob(s.path(pattern))
+		s.check(err)
+		for _, path := range files {
+			b.PutFile(strings.TrimPrefix(path, s.dir+"/"), path)
+		}
+	}
+	return b
+}
+
+// cluster runs jobs on workers that verify their plans.
+func (s shop) cluster() {
+	printed := s.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", s.TempDir())
+	s.env = append(s.env, "MILLRACE_SERVER="+printed["listen"])
+	submit := func(table string) []string {
+		return []string{"submit", "--wait", "--retries", "0", "SELECT id FROM input", table}
+	}
+	worker := []string{"worker", "--join", printed["gossip"], "--data-root", s.path("orders"), "--data-root", s.path("warehouse/shop/orders")}
+	s.start("name", worker...)
+	s.gives("1 2 3", submit("orders?version=1")...)
+	s.refused("--data-root", submit("other?version=0")...)
+	s.refused("--allow-connect", submit(s.url("orders"))...)
+	s.start("name", append(worker, "--name", "allowed", "--allow-connect", s.catalog)...)
+	s.gives("2 3 4", submit(s.url("orders"))...)
+	s.refused("--data-root", submit(s.url("facts"))...)
+}
+
+// start starts a server, and returns the keys and values that it prints, up to a key.
+func (u *user) start(last string, args ...string) map[string]string {
+	cmd, printed := u.command(args...), map[string]string{}
+	out, err := cmd.StdoutPipe()
+	u.check(err)
+	u.check(cmd.Start())
+	u.Cleanup(func() { _ = cmd.Wait() }) // the test's context has ended it
+	for lines := bufio.NewScanner(out); printed[last] == "" && lines.Scan(); {
+		key, value, _ := strings.Cut(lines.Text(), " ")
+		printed[key] = value
+	}
+	return printed
+}

@@ -65,13 +65,25 @@ func FindLake(ctx context.Context, src *pb.Source, o Options) (*Lake, error) {
 	case err != nil:
 		return nil, err
 	case !isLake(l.Format) && len(l.Choices) > 0:
-		return nil, &Problem{fmt.Errorf("%s: is no Delta or Iceberg table, so it has no %s", l.Name, l.Choices[0].Name), NoMatch}
+		return nil, l.notFound(path)
 	case !isLake(l.Format):
 		return nil, nil
 	case len(l.Choices) > 1:
 		return nil, Problemf("%s: choose one version or one timestamp", l.Name)
 	}
 	return l, l.open(path, o)
+}
+
+// notFound returns the problem of a path that has a version or time, but no table.
+func (l *Lake) notFound(path string) error {
+	err := l.roots.Check(path)
+	if !location.IsURL(path) {
+		_, err = l.roots.Stat(path)
+	}
+	if err != nil {
+		return unreadable(path, err)
+	}
+	return &Problem{fmt.Errorf("%s: is no Delta or Iceberg table, so it has no %s", l.Name, l.Choices[0].Name), NoMatch}
 }
 
 func isLake(f pb.Format) bool { return f == pb.Format_FORMAT_DELTA || f == pb.Format_FORMAT_ICEBERG }

@@ -235,7 +235,7 @@ func (s shop) restarted() {
 		return none
 	})
 	s.write("late.csv", "n\n"+strings.Repeat("1\n", 1<<21)+"1.5\n")
-	s.gives("4.5", "run", "SELECT max(n) + (SELECT sum(id) FROM '"+b.URL("orders")+"') FROM input", "late.csv")
+	s.gives("4.5", "run", "SELECT max(n) + (SELECT sum(id) FROM '"+b.URL("orders")+"') AS n FROM input", "late.csv")
 	s.gives("1 2 3", "run", "FROM input", b.URL("orders"))
 }
 

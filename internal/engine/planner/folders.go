@@ -174,48 +174,36 @@ func leftOutNote(left, all int) *pb.Note {
 // fails on a value, all are kept.
 func (p *planner) filterFiles(ctx context.Context, fragments []*workpb.Fragment, folders []*workpb.Column, condition string, now int64) (kept, others []*workpb.Fragment) {
 	rows := make([]string, len(fragments))
-	columns := folders
+	const index = `"file/index"` // no folder has a slash in its name
+	columns, names := folders, []string{index}
 	if format.Find(columns, "filename") == nil {
 		columns = slices.Concat(columns, format.LineColumns()[1:2])
 	}
 	listed := p.listed()
+	for _, c := range slices.Concat(columns, listed) {
+		names = append(names, duckdb.QuoteName(c.GetName()))
+	}
 	for i, f := range fragments {
-		var values []string
+		values := []string{fmt.Sprint(i)}
 		for _, c := range columns {
 			values = append(values, fmt.Sprintf("CAST(%s AS %s)", sql.PathValue(placeOf(p.spec.GetSource(), f), c.GetName()), c.GetType()))
 		}
 		if listed != nil {
 			values = append(values, duckdb.QuoteString(f.GetName()), fmt.Sprint(f.GetSizeBytes(), "::BIGINT"))
 		}
-		rows[i] = strings.Join(values, ", ")
+		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}
-	for i, passes := range p.rowsThatPass(ctx, format.NamesOf(slices.Concat(columns, listed)), rows, condition, now) {
-		if passes {
-			kept = append(kept, fragments[i])
+	matching, err := p.queries.RowsAt(duckdb.WithoutLimit(ctx), now, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
+		index, strings.Join(rows, ", "), strings.Join(names, ", "), condition))
+	if err != nil {
+		return fragments, nil
+	}
+	for i, f := range fragments {
+		if len(kept) < len(matching) && matching[len(kept)][0] == strconv.Itoa(i) {
+			kept = append(kept, f)
 		} else {
-			others = append(others, fragments[i])
+			others = append(others, f)
 		}
 	}
 	return kept, others
-}
-
-// rowsThatPass evaluates a condition for rows, each a list of values in SQL. If it fails on a value, all pass.
-func (p *planner) rowsThatPass(ctx context.Context, columns, rows []string, condition string, now int64) []bool {
-	const index = `"file/index"` // no folder has a slash in its name
-	names, numbered := []string{index}, make([]string, len(rows))
-	for _, name := range columns {
-		names = append(names, duckdb.QuoteName(name))
-	}
-	for i, row := range rows {
-		numbered[i] = fmt.Sprintf("(%d, %s)", i, row)
-	}
-	matching, err := p.queries.RowsAt(duckdb.WithoutLimit(ctx), now, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
-		index, strings.Join(numbered, ", "), strings.Join(names, ", "), condition))
-	passes := make([]bool, len(rows))
-	for i := range passes {
-		if passes[i] = err != nil; len(matching) > 0 && matching[0][0] == strconv.Itoa(i) {
-			passes[i], matching = true, matching[1:]
-		}
-	}
-	return passes
 }

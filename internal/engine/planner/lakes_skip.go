@@ -1,10 +1,14 @@
 package planner
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -24,7 +28,7 @@ import (
 func (b *builder) skipLakeFiles(ctx context.Context, query string, d *derive.Derivation) {
 	readers := b.lakesOfQuery()
 	filters := func(word string) bool { return sqlname.Equal(word, "where") || sqlname.Equal(word, "on") }
-	if len(readers) == 0 || d.PerMicroBatch || !script.Mentions(query, filters) {
+	if isOneQuery := !d.PerMicroBatch && len(d.Before) == 0; len(readers) == 0 || !isOneQuery || !script.Mentions(query, filters) {
 		return
 	}
 	step := &workpb.SqlStep{Query: d.Whole, Columns: d.BatchColumns, Tables: b.tablesIn(d.Whole)}
@@ -62,7 +66,11 @@ func (b *builder) lakesOfQuery() (readers []*planner) {
 		readers = append(readers, b.planner)
 	}
 	for _, t := range b.tables {
-		if files := b.described[t]; files != nil && files.lake != nil && b.onlyReaderOf(t) == b.last.stage.GetSql() {
+		files := b.described[t]
+		if files == nil || files.lake == nil {
+			continue
+		}
+		if only := b.onlyReaderOf(t); only != "" && only == b.last.stage.GetSql() {
 			readers = append(readers, files)
 		}
 	}
@@ -70,46 +78,42 @@ func (b *builder) lakesOfQuery() (readers []*planner) {
 }
 
 // filterPartitions returns the files whose partition values pass a condition, and those that lack a value. If the
-// condition fails on a value, all are kept.
+// condition fails on a value, all are kept. DuckDB gets the values as JSON, because VALUES is slow for many rows.
 func (p *planner) filterPartitions(ctx context.Context, fragments []*workpb.Fragment, condition string, now int64) []*workpb.Fragment {
-	var columns []*workpb.Column
-	for _, name := range p.lake.PartitionBy {
-		columns = append(columns, format.Find(p.plan.GetColumns(), name))
+	var columns []string
+	for i, name := range p.lake.PartitionBy {
+		columns = append(columns, fmt.Sprintf("CAST(texts[%d] AS %s) AS %s", i+2, format.Find(p.plan.GetColumns(), name).GetType(), duckdb.QuoteName(name)))
 	}
-	var rows []string
-	indexes, rowOf := map[string]int{}, map[*workpb.Fragment]int{}
-	for _, f := range fragments {
-		row := partitionValues(p.lake.fileOf[f], columns)
-		if row == "" {
-			continue
+	var rows [][]*string // a fragment's index, and then its values
+	for i, f := range fragments {
+		if values := p.lake.partitionOf(f); values != nil {
+			rows = append(rows, append([]*string{new(strconv.Itoa(i))}, values...))
 		}
-		if _, known := indexes[row]; !known {
-			indexes[row], rows = len(rows), append(rows, row)
-		}
-		rowOf[f] = indexes[row]
 	}
-	passes := p.rowsThatPass(ctx, format.NamesOf(columns), rows, condition, now)
-	return slices.DeleteFunc(fragments, func(f *workpb.Fragment) bool {
-		row, known := rowOf[f]
-		return known && !passes[row]
-	})
+	encoded, _ := json.Marshal(rows) // it has only text
+	failing, err := p.queries.RowsAt(duckdb.WithoutLimit(ctx), now, fmt.Sprintf(
+		`SELECT "file/index" FROM (SELECT texts[1] AS "file/index", %s FROM unnest(from_json(%s, '[["VARCHAR"]]')) t(texts)) WHERE (%s) IS NOT TRUE`,
+		strings.Join(columns, ", "), duckdb.QuoteString(string(encoded)), condition))
+	if err != nil {
+		return fragments
+	}
+	for _, row := range failing {
+		if i, err := strconv.Atoi(row[0]); err == nil {
+			fragments[i] = nil
+		}
+	}
+	return slices.DeleteFunc(fragments, func(f *workpb.Fragment) bool { return f == nil })
 }
 
-// partitionValues returns a file's values of some columns, in SQL; "" if the log lacks one.
-func partitionValues(file *lake.File, columns []*workpb.Column) string {
-	if file == nil {
-		return ""
-	}
-	values := make([]string, len(columns))
-	for i, c := range columns {
-		text, known := file.Values[c.GetName()]
-		if !known {
-			return ""
+// partitionOf returns a file's values of the partition columns; nil if the log lacks one.
+func (l *lakeFiles) partitionOf(f *workpb.Fragment) (values []*string) {
+	file := cmp.Or(l.fileOf[f], &lake.File{})
+	for _, name := range l.PartitionBy {
+		text, known := file.Values[name]
+		if !known || text != nil && !utf8.ValidString(*text) {
+			return nil
 		}
-		if values[i] = "NULL"; text != nil {
-			values[i] = duckdb.QuoteString(*text)
-		}
-		values[i] = fmt.Sprintf("CAST(%s AS %s)", values[i], c.GetType())
+		values = append(values, text)
 	}
-	return strings.Join(values, ", ")
+	return values
 }

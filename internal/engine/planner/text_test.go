@@ -203,7 +203,7 @@ func TestDetectsCSVAsDuckDB(t *testing.T) {
 		kind := csvKinds[round%len(csvKinds)]
 		text := randomFile(random, strings.Split(kind.values, "|"))
 		writeFile(t, "x.csv", text)
-		p := &planner{spec: &pb.JobSpec{Source: &pb.Source{Files: []string{"x.csv"}}}, plan: &workpb.Plan{}}
+		p := &planner{spec: &pb.JobSpec{Source: &pb.Source{Files: []string{"x.csv"}}}, plan: &workpb.Plan{}, lakes: newLakes(nil, nil)}
 		p.source.Note = func(*pb.Note) {}
 		if err := p.readSource(t.Context()); err != nil {
 			t.Fatal(err)

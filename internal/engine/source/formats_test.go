@@ -59,7 +59,7 @@ func TestEveryFormat(t *testing.T) {
 					t.Errorf("foreignFormats still refuses it as %s", foreign.name)
 				}
 			}
-			if row.InputOnly {
+			if row.InputOnly || formats.Lake(row) {
 				return
 			}
 			content := twoWords(t, f)

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/lake/delta"
 	"github.com/millrace/millrace/internal/engine/lake/iceberg"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -86,7 +87,7 @@ func (l *Lake) notFound(path string) error {
 	return &Problem{fmt.Errorf("%s: is no Delta or Iceberg table, so it has no %s", l.Name, l.Choices[0].Name), NoMatch}
 }
 
-func isLake(f pb.Format) bool { return f == pb.Format_FORMAT_DELTA || f == pb.Format_FORMAT_ICEBERG }
+func isLake(f pb.Format) bool { return formats.Lake(formats.Of(f)) }
 
 // checkNoLake refuses a table beside other entries. LakeProblem finds the tables that only their folder shows.
 func checkNoLake(src *pb.Source) error {

@@ -58,7 +58,7 @@ def _snapshot_of(table: Any, version: int | str | datetime | None) -> str:
         path = unquote(urlsplit(path).path)
     if version is None:
         return str(path)
-    is_time = isinstance(version, date) or isinstance(version, str) and not version.isdigit()
+    is_time = isinstance(version, date) or (isinstance(version, str) and not version.isdigit())
     return f"{path}{'&' if '?' in path else '?'}{'timestamp' if is_time else 'version'}={version}"
 
 

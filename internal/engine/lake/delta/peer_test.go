@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-var histories = flag.Uint64("histories", 2, "the number of generated histories")
+var histories = flag.Uint64("histories", 1, "the number of generated histories")
 
 // sparkTables are in testdata, each beside Spark's answer. The script delta-tables makes them.
 var sparkTables = []string{"vectors", "renamed", "ids", "widened", "types", "sidecars"}

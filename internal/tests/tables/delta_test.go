@@ -1,0 +1,23 @@
+//go:build linux && cgo
+
+package tables
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+// Each seed has another partitioning.
+func TestDeltaHistoriesAgreeWithDeltalake(t *testing.T) {
+	u := newUser(t)
+	self, err := os.Executable()
+	u.check(err)
+	script, err := filepath.Abs("testdata/delta_history.py")
+	u.check(err)
+	seeds := []string{"3"}
+	if os.Getenv("TABLE_TESTS") == "full" {
+		seeds = []string{"0", "1", "2", "3", "4", "5", "6", "7", "8", "9"}
+	}
+	u.succeed(u.program("python3", append([]string{script, self}, seeds...)...))
+}

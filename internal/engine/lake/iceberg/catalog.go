@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"net/http"
 	"net/url"
 	"slices"
@@ -162,8 +161,9 @@ func (c *inCatalog) loadTable(ctx context.Context) (*metadata, error) {
 		return nil, err
 	}
 	m, err := c.callForTable(ctx, r.table, nil)
-	if statusOf(err) == http.StatusNotFound {
-		return nil, fmt.Errorf("the catalog has no table %s: %w", c.name, fs.ErrNotExist)
+	// A proxy in front of a stopped catalog may answer 404 too, and a writer's epoch must not seem lost then.
+	if answer, _ := errors.AsType[refusal](err); answer.status == http.StatusNotFound && answer.isCatalogs {
+		return nil, noTable(c.name + ": the catalog has no such table")
 	}
 	return m, err
 }
@@ -224,8 +224,9 @@ func (c *inCatalog) call(ctx context.Context, path string, body, answer any) (er
 
 // refusal is a catalog's answer with an error status.
 type refusal struct {
-	status int
-	error  // a *processor.Failure if a retry would repeat it
+	status     int
+	isCatalogs bool // the answer has the form of a catalog's error
+	error           // a *processor.Failure if a retry would repeat it
 }
 
 func (r refusal) Unwrap() error { return r.error }
@@ -244,13 +245,14 @@ func (c *inCatalog) explain(status int, content []byte, token string) error {
 		message = strings.ReplaceAll(message, token, "(the token)")
 	}
 	text := fmt.Sprintf("the catalog of %s answers %d %.300q", c.name, status, message)
+	r := refusal{status: status, isCatalogs: answer.Error.Message != "", error: processor.Fatal("%s", text)}
 	switch {
 	case status == http.StatusUnauthorized || status == http.StatusForbidden:
-		return refusal{status, processor.Unable("%s: it needs a valid token with the right to use this table; %s", text, c.access.PasswordRemedy())}
+		r.error = processor.Unable("%s: it needs a valid token with the right to use this table; %s", text, c.access.PasswordRemedy())
 	case status/100 == 3:
-		return refusal{status, processor.Fatal("%s, and redirects are not followed: name the final address", text)}
-	case status/100 == 5 || slices.Contains([]int{http.StatusRequestTimeout, http.StatusConflict, http.StatusTooManyRequests}, status):
-		return refusal{status, errors.New(text)}
+		r.error = processor.Fatal("%s, and redirects are not followed: name the final address", text)
+	case status/100 == 5 || slices.Contains([]int{http.StatusNotFound, http.StatusRequestTimeout, http.StatusConflict, http.StatusTooManyRequests}, status):
+		r.error = errors.New(text)
 	}
-	return refusal{status, processor.Fatal("%s", text)}
+	return r
 }

@@ -69,6 +69,9 @@ func TestRequestsAndTokensGoOnlyToTheNamedAddress(t *testing.T) {
 			w.WriteHeader(http.StatusUnauthorized)
 		case "missing":
 			w.WriteHeader(http.StatusNotFound)
+		case "proxied":
+			http.NotFound(w, r)
+			return
 		case "web":
 			m.json["location"] = other.URL + "/t"
 		}
@@ -90,7 +93,8 @@ func TestRequestsAndTokensGoOnlyToTheNamedAddress(t *testing.T) {
 		t.Errorf("got the requests %q", got)
 	}
 	for url, want := range map[string]string{
-		url("moved"): "redirects are not followed", url("denied"): "--allow-connect " + address + "=VARIABLE", url("web"): "its files at " + other.URL,
+		url("proxied"): "answers 404",
+		url("moved"):   "redirects are not followed", url("denied"): "--allow-connect " + address + "=VARIABLE", url("web"): "its files at " + other.URL,
 		"iceberg://" + other.Listener.Addr().String() + "/db/t": "may not connect",
 		"iceberg://far/db/t?tls=false":                          "only with TLS",
 	} {

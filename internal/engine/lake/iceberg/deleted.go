@@ -12,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/file"
 	footer "github.com/apache/arrow-go/v18/parquet/metadata"
 
+	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/lake/delta"
 )
@@ -51,6 +52,9 @@ func (w *watched) ReadAt(p []byte, offset int64) (int, error) {
 
 // readPositions adds the deleted rows of one data file.
 func readPositions(ctx context.Context, in *io.SectionReader, of string, rows *roaring64.Bitmap) error {
+	if err := excerpt.Check(ctx, "it", in); err != nil {
+		return err
+	}
 	pf, err := file.NewParquetReader(in)
 	if err != nil {
 		return err
@@ -63,6 +67,8 @@ func readPositions(ctx context.Context, in *io.SectionReader, of string, rows *r
 		group := pf.RowGroup(i)
 		if lacksPath(group, pathAt, of) {
 			continue
+		} else if !fits(group, pathAt, in.Size()) || !fits(group, positionAt, in.Size()) {
+			return errors.New("a column is larger than the file")
 		}
 		first, firstErr := group.Column(pathAt)
 		second, secondErr := group.Column(positionAt)
@@ -76,6 +82,12 @@ func readPositions(ctx context.Context, in *io.SectionReader, of string, rows *r
 		}
 	}
 	return nil
+}
+
+// fits reports whether a column claims no more bytes than its file has. The reader allocates that many.
+func fits(group *file.RowGroupReader, column int, size int64) bool {
+	chunk, err := group.MetaData().ColumnChunk(column)
+	return err == nil && chunk.TotalCompressedSize() <= size
 }
 
 // lacksPath reports whether a row group's statistics rule out a data file.

@@ -44,15 +44,15 @@ type table struct {
 func Open(storage lake.Storage, folderOrMetadataFile string) lake.Table {
 	path := location.Clean(folderOrMetadataFile)
 	return &table{storage: storage, load: func(ctx context.Context) (*metadata, error) {
-		if IsMetadataFile(path) {
+		if isMetadataFile(path) {
 			return loadFile(ctx, storage, path)
 		}
 		return loadFolder(ctx, storage, path)
 	}}
 }
 
-// IsMetadataFile reports whether a path has the name of a table's metadata file.
-func IsMetadataFile(path string) bool {
+// isMetadataFile reports whether a path has the name of a table's metadata file.
+func isMetadataFile(path string) bool {
 	return strings.HasSuffix(strings.TrimSuffix(path, ".gz"), metadataSuffix)
 }
 
@@ -163,7 +163,7 @@ func loadFolder(ctx context.Context, storage lake.Storage, folder string) (*meta
 
 // findVersion returns the metadata file for a hint, or "". Spark's hint is a number, and others write a name.
 func findVersion(ctx context.Context, storage lake.Storage, folder, hint string) (string, error) {
-	if IsMetadataFile(hint) {
+	if isMetadataFile(hint) {
 		return firstExisting(ctx, storage, folder, []string{hint})
 	}
 	return firstExisting(ctx, storage, folder, append(numberedNames(hint), hint+metadataSuffix, hint+".gz"+metadataSuffix))
@@ -191,13 +191,19 @@ func explainMissingHint(ctx context.Context, storage lake.Storage, folder string
 		if err != nil {
 			return err
 		}
-		if IsMetadataFile(entry.Name) {
+		if isMetadataFile(entry.Name) {
 			return processor.Fatal("%s is an Iceberg table without metadata/version-hint.text, so only its catalog knows the current snapshot: "+
 				"name it as iceberg://HOST/NAMESPACE/TABLE, or name a metadata file, as in %[1]s/metadata/NAME%s", folder, metadataSuffix)
 		}
 	}
-	return fmt.Errorf("%s has no Iceberg table: %w", folder, fs.ErrNotExist)
+	return noTable(folder + ": is no Iceberg table")
 }
+
+// noTable is an error that matches fs.ErrNotExist.
+type noTable string
+
+func (e noTable) Error() string { return string(e) }
+func (noTable) Unwrap() error   { return fs.ErrNotExist }
 
 func readFile(ctx context.Context, storage lake.Storage, path string) ([]byte, error) {
 	file, err := storage.Open(ctx, path)

@@ -2,10 +2,12 @@ package iceberg
 
 import (
 	"bytes"
+	"encoding/binary"
 	"errors"
 	"io"
 	"io/fs"
 	"maps"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -14,6 +16,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // uncompressed returns a file in a form in which a changed byte changes one value.
@@ -93,4 +96,33 @@ func readAll(t *testing.T, storage memory) []error {
 		}
 	}
 	return errs
+}
+
+// Each byte in turn becomes the number 2^31-1, which a reader must not take for a size.
+func TestLargeNumbersInPositionalDeletesCostNoMemory(t *testing.T) {
+	longtest.Skip(t)
+	storage := sparkTable("positions")
+	files := must(current(t.Context(), Open(storage, "/t")))
+	var d lake.Deletes // the largest file has dictionaries
+	for _, f := range files {
+		for _, other := range f.Deletes {
+			if len(storage[other.Path]) > len(storage[d.Path]) {
+				d = other
+			}
+		}
+	}
+	content := storage[d.Path]
+	footerAt := len(content) - 8 - int(binary.LittleEndian.Uint32(content[len(content)-8:]))
+	for at := range len(content) - 8 {
+		changed := slices.Concat(content[:at], []byte("\xfe\xff\xff\xff\x0f"), content[at+1:])
+		if at >= footerAt {
+			binary.LittleEndian.PutUint32(changed[len(changed)-8:], uint32(len(changed)-8-footerAt))
+		}
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		_, _ = Deleted(t.Context(), memory{d.Path: changed}, d) // it may be refused, or be harmless
+		if runtime.ReadMemStats(&after); after.TotalAlloc-before.TotalAlloc > 1<<30 {
+			t.Fatalf("a large number at byte %d takes %d bytes", at, after.TotalAlloc-before.TotalAlloc)
+		}
+	}
 }

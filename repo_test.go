@@ -130,7 +130,7 @@ var mayImport = map[string][]string{
 	"worker":          append([]string{"internal/engine", "internal/joblog", "internal/holder"}, base...),
 	"internal/engine": {"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
-	"internal/engine/processor": {"internal/needs", "internal/placeholder", "api"},
+	"internal/engine/processor": {"internal/needs", "internal/placeholder", "internal/sqlname", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
 	"internal/bookmark":    {"internal/bookmarkv1", "internal/store", "api"},

@@ -166,7 +166,7 @@ func lateRequest(l lab) {
 
 // A stream's manifests are merged, and its epoch outlasts its snapshots.
 func longStream(l lab) {
-	const epochs = 2*mergeAt
+	const epochs = 2 * mergeAt
 	check(l, l.table.Commit(l.Context(), l.change("job", 0)))
 	first := must(l.table.Snapshot(l.Context(), lake.At{})).Version
 	l.update(object{"action": "set-snapshot-ref", "ref-name": "main", "type": "branch", "snapshot-id": first, "min-snapshots-to-keep": 7})

@@ -104,7 +104,7 @@ func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*
 	for _, raw := range []string{"date", "time-micros", "timestamp-micros", "timestamp-nanos", "decimal", "uuid"} {
 		options = append(options, avro.CustomType{LogicalType: raw})
 	}
-	in, err := ocf.NewReader(bytes.NewReader(content), ocf.WithSchemaOpts(options...), ocf.WithDecodeOpts(avro.SkipUnknown()))
+	in, err := ocf.NewReader(bytes.NewReader(content), ocf.WithSchemaOpts(options...), ocf.WithDecodeOpts(avro.SkipUnknown()), ocf.WithCodec(newInflater()))
 	if err != nil {
 		return err
 	}
@@ -121,6 +121,29 @@ func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*
 		}
 	}
 	return fmt.Errorf("it has %d records or more", maxRecords)
+}
+
+// inflater is Avro's codec deflate with one decoder for all blocks. pyiceberg writes a block for each entry of
+// a manifest, and a new decoder for each would take most of the time.
+type inflater struct {
+	ocf.Codec
+	decoder io.Reader
+}
+
+func newInflater() inflater {
+	return inflater{ocf.DeflateCodec(flate.DefaultCompression), flate.NewReader(nil)}
+}
+
+// DecompressBounded implements ocf.BoundedDecompressor.
+func (c inflater) DecompressBounded(block []byte, limit int64) ([]byte, error) {
+	if err := c.decoder.(flate.Resetter).Reset(bytes.NewReader(block), nil); err != nil {
+		return nil, err
+	}
+	content, err := io.ReadAll(io.LimitReader(c.decoder, limit+1))
+	if int64(len(content)) > limit {
+		return nil, fmt.Errorf("a block has more than %d bytes", limit)
+	}
+	return content, err
 }
 
 // partitionNames returns the names that a manifest's schema gives to the fields of a spec.

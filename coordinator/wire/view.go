@@ -264,7 +264,7 @@ func Timestamp(t plan.Time) *timestamppb.Timestamp {
 // fileFormat returns the value of Job.file_format.
 func fileFormat(v why.Job) string {
 	f := v.Plan.GetFileEncoding().GetFormat()
-	if f == pb.Format_FORMAT_UNSPECIFIED || f == pb.Format_FORMAT_LINES {
+	if f == pb.Format_FORMAT_UNSPECIFIED || f == pb.Format_FORMAT_LINES || v.Plan.GetOutputTable() != nil {
 		return ""
 	}
 	compression, _ := jobspec.CompressionOf(v.Plan.GetPartExtension())

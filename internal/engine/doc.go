@@ -13,8 +13,8 @@
 //	processors   the steps: sql, command, python, function; chain joins them
 //	duckdb       the SQL engine (cgo)
 //	exchange     writes and reads the outputs between stages
-//	sink         writes and commits a result's files; streaming has the sinks of streams, and
-//	             postgres writes tables
+//	sink         writes and commits a result's files; topic and webhook send messages, postgres
+//	             writes its tables, and table those of Delta and Iceberg
 //	stream       runs a job over an endless input
 //	roots        confines file access to the data roots
 //	network      confines connections to the allowed addresses, and each secret to its address
@@ -111,6 +111,10 @@
 //   - When does a stream take a changed table? tablesReady in stream/tables.go.
 //   - How does a slice reach another slot? employ in stream/remote.go, and serve in stream/serve.go.
 //   - When is an epoch committed to a folder or a bucket? commitManifest in sink/epochs.go.
+//   - Has a Delta or Iceberg table taken a commit? outcome in sink/table/claim.go.
+//   - Which files does such a commit replace, and which may a discarded job remove? chooseReplaced in
+//     sink/table/replace.go, Discard in sink/table/commit.go.
+//   - Which types does a new table get? storedTypes in sink/table/columns.go.
 //   - How is a mark written? markEncoder in stream/mark.go.
 //   - Which addresses may a job reach? Rules in network/network.go.
 package engine

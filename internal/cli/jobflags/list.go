@@ -128,7 +128,7 @@ func (f *Flags) stream() {
 }
 
 func (f *Flags) sink() {
-	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, 'out/*.csv.gz', s3://bucket/out/), to a table (postgres://user@host/db?table=name), to a topic (kafka://host:9092/topic?key=column), or to standard output (-)")
+	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, 'out/*.csv.gz', s3://bucket/out/), to a table (postgres://user@host/db?table=name, iceberg://host/namespace/table, the folder of a Delta table), to a topic (kafka://host:9092/topic?key=column), or to standard output (-)")
 	f.ifExists("overwrite", pb.IfExists_IF_EXISTS_OVERWRITE, "replace the output file, or everything in the output folder or table, once the result is complete")
 	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing; new files get the folder's format, columns and partitions")
 	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "in a partitioned folder, replace only the partitions that the result has rows for")

@@ -31,7 +31,9 @@ func errTextForTable() error {
 }
 
 // WriteRecords implements Writer.
-func (w *TableWriter) WriteRecords(batch arrow.RecordBatch) error { return w.encoder.write(w.ctx, batch) }
+func (w *TableWriter) WriteRecords(batch arrow.RecordBatch) error {
+	return w.encoder.write(w.ctx, batch)
+}
 
 // Finish is Writer.Finish. The first file gets the columns, if there are any.
 func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error) {

@@ -10,9 +10,13 @@ import (
 	"os/exec"
 	"strings"
 	"sync"
-	"testing"
+	"sync/atomic"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
 const racingJobs = 8
@@ -31,28 +35,48 @@ func isCommit(r storetest.Request) bool {
 
 // The jobs are held until all have sent their first commit. Of each kind of job, one is then killed before the server
 // gets its request, and one when the server has taken its commit. Their users repeat the command.
-func TestEightJobsCommitAtOnceBesideAnotherWriter(t *testing.T) {
-	inBothFormats(t, func(w *writer) {
-		server, table := "http://"+w.catalog, w.table("t")
-		if w.isDelta() {
-			b := storetest.NewBucket(w.T, "s3")
-			server, table = b.Server.Endpoint(), b.URL("t")
-			w.env = append(append(w.env, b.Env()...), "AWS_ENDPOINT_URL="+b.Endpoint, "AWS_ALLOW_HTTP=true")
-		}
-		w.millrace("run", "-o", table, "--output-format", map[bool]string{true: "delta", false: "iceberg"}[w.isDelta()], "SELECT 0::BIGINT AS id")
-		stopOther := w.startOtherWriter(table)
+func eightJobsCommitAtOnce(w *writer) {
+	server, table := w.onServer()
+	w.millrace("run", "-o", table, "--output-format", w.format(), "SELECT 0::BIGINT AS id")
+	stopOther := w.startOtherWriter(table)
 
-		var arrived, jobs sync.WaitGroup
-		arrived.Add(racingJobs)
-		for n := range racingJobs {
-			r := w.newRacer(n, server, table)
-			jobs.Go(func() { r.race(n, &arrived) })
-		}
-		jobs.Wait()
+	var arrived, jobs sync.WaitGroup
+	arrived.Add(racingJobs)
+	for n := range racingJobs {
+		r := w.newRacer(n, server, table)
+		jobs.Go(func() { r.race(n, &arrived) })
+	}
+	jobs.Wait()
 
-		w.expect(table, fmt.Sprintf("SELECT range AS id FROM range(-%s, %d)", stopOther(), 2*racingJobs+1))
-		w.verify()
-	})
+	w.expect(table, fmt.Sprintf("SELECT range AS id FROM range(-%s, %d)", stopOther(), 2*racingJobs+1))
+	w.verify()
+}
+
+// onServer returns a table t whose commits go to a server, and that server's URL.
+func (w *writer) onServer() (server, table string) {
+	if !w.isDelta() {
+		return "http://" + w.catalog, w.table("t")
+	}
+	b := storetest.NewBucket(w.T, "s3")
+	w.env = append(append(w.env, b.Env()...), "AWS_ENDPOINT_URL="+b.Endpoint, "AWS_ALLOW_HTTP=true")
+	return b.Server.Endpoint(), b.URL("t")
+}
+
+func (w *writer) format() string {
+	if w.isDelta() {
+		return "delta"
+	}
+	return "iceberg"
+}
+
+// behindProxy returns a racer without a command, and its name for the table.
+func (w *writer) behindProxy(server, table string) (racer, string) {
+	r := racer{writer: &writer{user: w.in(w.T)}, proxy: storetest.NewProxy(w.T, server)}
+	if w.isDelta() {
+		r.env = append(r.env, "AWS_ENDPOINT_URL="+r.proxy.Endpoint, "AWS_ENDPOINT_URL_S3="+r.proxy.Endpoint)
+		return r, table
+	}
+	return r, strings.Replace(table, w.catalog, strings.TrimPrefix(r.proxy.Endpoint, "http://"), 1)
 }
 
 // startOtherWriter returns once that writer has committed. The function stops it, and returns the number of its rows.
@@ -78,12 +102,7 @@ func (w *writer) startOtherWriter(table string) (stop func() string) {
 
 // newRacer prepares job n, which has the IDs 2n+1 and 2n+2. Every second job is incremental.
 func (w *writer) newRacer(n int, server, table string) racer {
-	r := racer{writer: &writer{user: w.in(w.T)}, proxy: storetest.NewProxy(w.T, server)}
-	if w.isDelta() {
-		r.env = append(r.env, "AWS_ENDPOINT_URL="+r.proxy.Endpoint, "AWS_ENDPOINT_URL_S3="+r.proxy.Endpoint)
-	} else {
-		table = strings.Replace(table, w.catalog, strings.TrimPrefix(r.proxy.Endpoint, "http://"), 1)
-	}
+	r, table := w.behindProxy(server, table)
 	name := fmt.Sprint("job", n)
 	w.write(name+"/a.csv", fmt.Sprintf("id\n%d\n%d\n", 2*n+1, 2*n+2))
 	r.args = []string{"run", "--append", "--key", name, "--store", name + "-store", "FROM input", name + "/", "-o", table}
@@ -130,5 +149,56 @@ func (r racer) race(n int, arrived *sync.WaitGroup) {
 	r.proxy.Hook(nil)
 	if out, err := r.command(r.args...).CombinedOutput(); err != nil {
 		r.Errorf("job %d, repeated: %v\n%s", n, err, out)
+	}
+}
+
+// The stream is killed before the server gets its first rows, and again when the server has taken later ones.
+func killedStreamContinues(w *writer) {
+	if !*withKafka {
+		w.Skip("it needs -kafka")
+	}
+	broker, err := testservers.Kafka()
+	w.check(err)
+	defer broker.Close()
+	client, err := kgo.NewClient(kgo.SeedBrokers(broker.Address), kgo.DefaultProduceTopic("clicks"))
+	w.check(err)
+	defer client.Close()
+	_, err = kadm.NewClient(client).CreateTopic(w.Context(), 1, 1, nil, "clicks")
+	w.check(err)
+
+	server, table := w.onServer()
+	r, proxied := w.behindProxy(server, table)
+	const rounds = 3
+	for n := range rounds {
+		w.check(client.ProduceSync(w.Context(), kgo.StringRecord(fmt.Sprintf(`{"n": %d, "day": "2026-01-0%d"}`, n, n%2+1))).FirstErr())
+		stream := r.command("run", "FROM input", "kafka://"+broker.Address+"/clicks", "-o", proxied, "--output-format", w.format(), "--partition-by", "day")
+		r.killAtCommit(stream, n)
+	}
+	w.expect(table, fmt.Sprintf("SELECT range AS n, DATE '2026-01-01' + (range %% 2)::INTEGER AS day FROM range(%d)", rounds))
+	w.verify()
+}
+
+// killAtCommit runs a stream until a commit with new rows. That is not the first commit, which is its bookmark's, nor
+// the second one of round 1, which round 0 has left undone.
+func (r racer) killAtCommit(stream *exec.Cmd, round int) {
+	var commits atomic.Int32
+	started := make(chan *exec.Cmd, 1)
+	kill := sync.OnceFunc(func() { _ = (<-started).Process.Kill() })
+	r.proxy.Hook(func(request storetest.Request) (fault storetest.Fault) {
+		if !isCommit(request) || commits.Add(1) < int32(2+round%2) {
+			return fault
+		}
+		if fault.Drop = round == 0; fault.Drop {
+			kill()
+		}
+		fault.Answered = func(*http.Response) { kill() }
+		return fault
+	})
+	var log strings.Builder
+	stream.Stderr = &log
+	r.check(stream.Start())
+	started <- stream
+	if err := stream.Wait(); stream.ProcessState.Exited() {
+		r.Fatalf("round %d ended with %v:\n%s", round, err, &log)
 	}
 }

@@ -5,6 +5,7 @@ package tables
 import (
 	"cmp"
 	"errors"
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -13,30 +14,40 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/tests/sshhosts"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
 // writer is a user who writes tables of one format.
 type writer struct {
 	*user
-	catalog string   // the address of Iceberg's catalog; empty for Delta
-	checks  []string // the arguments of written.py check
+	catalog   string // the address of Iceberg's catalog; empty for Delta
+	namespace string
+	warehouse string
+	checks    []string // the arguments of written.py check
 }
 
-// inBothFormats runs a test for Delta and for Iceberg.
-func inBothFormats(t *testing.T, test func(*writer)) {
-	t.Parallel()
-	t.Run("delta", func(t *testing.T) { test(&writer{user: newUser(t)}) })
-	t.Run("iceberg", func(t *testing.T) {
-		u := newUser(t)
-		catalog, err := testservers.Iceberg(u.path("warehouse"))
-		if errors.Is(err, testservers.ErrMissing) {
-			t.Skip(err)
-		}
-		u.check(err)
-		t.Cleanup(func() { u.check(catalog.Close()) })
-		test(&writer{user: u, catalog: catalog.Address})
-	})
+var withKafka = flag.Bool("kafka", false, "also stream from Kafka, which waits for two checkpoints")
+
+// TestWriting runs each test for Delta and for Iceberg. They share a catalog, which is slow to start.
+// make tables adds Kafka, and Spark as one more reader.
+func TestWriting(t *testing.T) {
+	u := newUser(t)
+	catalog, err := testservers.Iceberg(u.path("warehouse"))
+	if errors.Is(err, testservers.ErrMissing) {
+		t.Skip(err)
+	}
+	u.check(err)
+	t.Cleanup(func() { u.check(catalog.Close()) })
+	for name, test := range map[string]func(*writer){
+		"others_read": othersReadWhatIsWritten, "refusals": refusedWritesChangeNothing, "retries": retriesLeaveEachRowOnce,
+		"race": eightJobsCommitAtOnce, "cluster": clusterWrites, "ssh": hostsWrite, "kafka": killedStreamContinues,
+	} {
+		t.Run(name+"/delta", func(t *testing.T) { test(&writer{user: newUser(t)}) })
+		t.Run(name+"/iceberg", func(t *testing.T) {
+			test(&writer{user: newUser(t), catalog: catalog.Address, namespace: name, warehouse: u.path("warehouse")})
+		})
+	}
 }
 
 func (w *writer) isDelta() bool { return w.catalog == "" }
@@ -46,7 +57,7 @@ func (w *writer) table(name string) string {
 	if w.isDelta() {
 		return name
 	}
-	return "iceberg://" + w.catalog + "/db/" + name
+	return "iceberg://" + w.catalog + "/" + w.namespace + "/" + name
 }
 
 // into returns the arguments of a run that adds to a table.
@@ -94,100 +105,125 @@ const everyType = `SELECT range AS id, [range, 0.5]::FLOAT[2] AS vector, v.* FRO
 const partitions = `SELECT range AS id, ['a/b é', 'x+y%20', NULL, 'NULL', 'k=v:1'][range % 5 + 1] AS place, DATE '2026-01-01' + (range % 2)::INTEGER AS day,
 	TIMESTAMPTZ '2026-01-02 03:04:05.25+02' AS since FROM range`
 
-// make tables runs this test with Spark as one more reader.
-func TestOthersReadWhatIsWritten(t *testing.T) {
-	inBothFormats(t, func(w *writer) {
-		w.millrace(w.creating("types", "--row-group-size", "2", everyType)...)
-		w.expect(w.table("types"), everyType, "word >= 'w5'", "word IS NULL", "price < -2.00", "day < '1969-12-31'", "id = 5")
+func othersReadWhatIsWritten(w *writer) {
+	w.millrace(w.creating("types", "--row-group-size", "2", everyType)...)
+	w.expect(w.table("types"), everyType, "word >= 'w5'", "word IS NULL", "price < -2.00", "day < '1969-12-31'", "id = 5")
 
-		w.millrace(w.creating("parts", "--partition-by", "place,day,since", partitions+"(20)")...)
-		w.millrace(w.into("parts", "--append", "SELECT since, day, place, id::INTEGER AS ID FROM ("+partitions+"(20, 30))")...)
-		want := partitions + "(30)"
-		if w.isDelta() {
-			w.millrace(w.into("parts", "--overwrite-partitions", partitions+"(40, 43)")...)
-			want += " WHERE id % 10 > 2 UNION ALL " + partitions + "(40, 43)"
-		}
-		w.expect(w.table("parts"), want, "place = 'a/b é'", "place IS NULL", "day = '2026-01-02'")
+	w.millrace(w.creating("parts", "--partition-by", "place,day,since", partitions+"(20)")...)
+	w.millrace(w.into("parts", "--append", "SELECT since, day, place, id::INTEGER AS ID FROM ("+partitions+"(20, 30))")...)
+	want := partitions + "(30)"
+	if w.isDelta() {
+		w.millrace(w.into("parts", "--overwrite-partitions", partitions+"(40, 43)")...)
+		want += " WHERE id % 10 > 2 UNION ALL " + partitions + "(40, 43)"
+	}
+	w.expect(w.table("parts"), want, "place = 'a/b é'", "place IS NULL", "day = '2026-01-02'")
 
-		w.millrace(w.creating("empty", "SELECT 1 AS id WHERE false")...)
-		w.expect(w.table("empty"), "SELECT 1 AS id WHERE false")
+	w.millrace(w.creating("empty", "SELECT 1 AS id WHERE false")...)
+	w.expect(w.table("empty"), "SELECT 1 AS id WHERE false")
 
-		w.write("embed.py", "class Embed:\n  def __call__(self, row): return {'id': row['id'], 'vector': [row['id'] / 2], 'about': {'words': 1}}\n")
-		for id := range 2 {
-			w.millrace(w.creating("docs", "--append", fmt.Sprintf("SELECT %d AS id", id))...)
-			w.millrace(w.creating("vectors", "--incremental", "--python", "embed.py:Embed", w.table("docs"))...)
-		}
-		w.expect(w.table("vectors"), "SELECT range AS id, [range / 2] AS vector, {words: 1} AS about FROM range(2)")
+	w.write("embed.py", "class Embed:\n  def __call__(self, row): return {'id': row['id'], 'vector': [row['id'] / 2], 'about': {'words': 1}}\n")
+	for id := range 2 {
+		w.millrace(w.creating("docs", "--append", fmt.Sprintf("SELECT %d AS id", id))...)
+		w.millrace(w.creating("vectors", "--incremental", "--python", "embed.py:Embed", w.table("docs"))...)
+	}
+	w.expect(w.table("vectors"), "SELECT range AS id, [range / 2] AS vector, {words: 1} AS about FROM range(2)")
 
-		stream := w.command(w.creating("clicks", "--follow", "--partition-by", "day", "FROM input", "-")...)
-		stream.Stdin = strings.NewReader(`{"day":"2026-01-01","n":1}` + "\n" + `{"day":"2026-01-02","n":2}` + "\n")
-		w.succeed(stream)
-		w.expect(w.table("clicks"), "SELECT DATE '2026-01-01' + range::INTEGER AS day, range + 1 AS n FROM range(2)")
-		w.verify()
-	})
+	stream := w.command(w.creating("clicks", "--follow", "--partition-by", "day", "FROM input", "-")...)
+	stream.Stdin = strings.NewReader(`{"day":"2026-01-01","n":1}` + "\n" + `{"day":"2026-01-02","n":2}` + "\n")
+	w.succeed(stream)
+	w.expect(w.table("clicks"), "SELECT DATE '2026-01-01' + range::INTEGER AS day, range + 1 AS n FROM range(2)")
+	w.verify()
 }
 
-func TestRefusedWritesChangeNothing(t *testing.T) {
-	inBothFormats(t, func(w *writer) {
-		const row = "SELECT 1 AS id, 'a' AS k, {x: 1} AS s"
-		w.millrace(w.creating("t", "--partition-by", "k", row)...)
-		for text, args := range map[string][]string{
-			"is not empty":                         {row},
-			"is partitioned by k":                  {"--append", "--partition-by", "id", row},
-			`has no column "s.y"`:                  {"--append", "SELECT 'a' AS k, {x: 1, y: 2} AS s"},
-			`lacks the column "k"`:                 {"--append", "SELECT 1 AS id"},
-			`"1.5"): if values may change, select`: {"--append", "SELECT 1.5 AS id, 'a' AS k"},
-			"is parquet, but the output is":        {"--append", "--output-format", "parquet", row},
-		} {
-			w.refused(text, w.into("t", args...)...)
-		}
-		w.refused(`select CAST("span" AS VARCHAR[]) AS "span"`, w.creating("new", "SELECT [INTERVAL 1 DAY] AS span")...)
-		if w.isDelta() {
-			w.refused("nullif()", w.into("t", "--append", "SELECT 1 AS id, '' AS k")...)
-			w.write("plain/a.csv", "a\n1\n")
-			w.refused("holds a.csv, but is no Delta table", w.creating("plain", "--overwrite", row)...)
-			w.refused("only through a REST catalog", "run", "-o", "new/", "--output-format", "iceberg", row)
-		} else {
-			w.refused("only appends", w.into("t", "--overwrite", row)...)
-			w.refused(note.IcebergNotEmpty.New("name", w.table("t")).GetText(), w.into("t", row)...)
-		}
-		w.expect(w.table("t"), row)
-		w.verify()
-	})
+func refusedWritesChangeNothing(w *writer) {
+	const row = "SELECT 1 AS id, 'a' AS k, {x: 1} AS s"
+	w.millrace(w.creating("t", "--partition-by", "k", row)...)
+	for text, args := range map[string][]string{
+		"is partitioned by k":                  {"--append", "--partition-by", "id", row},
+		`has no column "s.y"`:                  {"--append", "SELECT 'a' AS k, {x: 1, y: 2} AS s"},
+		`lacks the column "k"`:                 {"--append", "SELECT 1 AS id"},
+		`"1.5"): if values may change, select`: {"--append", "SELECT 1.5 AS id, 'a' AS k"},
+		"is parquet, but the output is":        {"--append", "--output-format", "parquet", row},
+	} {
+		w.refused(text, w.into("t", args...)...)
+	}
+	w.refused(`select CAST("span" AS VARCHAR[]) AS "span"`, w.creating("new", "SELECT [INTERVAL 1 DAY] AS span")...)
+	if w.isDelta() {
+		w.failsWith(note.DeltaNotEmpty, w.into("t", row)...)
+		w.refused("nullif()", w.into("t", "--append", "SELECT 1 AS id, '' AS k")...)
+		w.write("plain/a.csv", "a\n1\n")
+		w.refused("holds a.csv, but is no Delta table", w.creating("plain", "--overwrite", row)...)
+		w.refused("only through a REST catalog", "run", "-o", "new/", "--output-format", "iceberg", row)
+	} else {
+		w.refused("only appends", w.into("t", "--overwrite", row)...)
+		w.failsWith(note.IcebergNotEmpty, w.into("t", row)...)
+	}
+	w.expect(w.table("t"), row)
+	w.verify()
 }
 
-func TestRetriesAndTotalsLeaveEachRowOnce(t *testing.T) {
-	inBothFormats(t, func(w *writer) {
-		w.write("in/a.csv", "id\n1\n2\n3\n")
-		w.write("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
-		partly := func(table string, args ...string) {
-			w.check(os.RemoveAll(w.path("mended")))
-			w.refused("set aside", w.creating(table, append(args, "--max-bad", "1", "--retries", "0", "in/")...)...)
-			w.write("mended", "")
-		}
-		w.millrace(w.creating("added", "SELECT 0 AS id")...)
-		partly("added", "--append", "--python", "f.py:f")
-		w.millrace("retry")
-		w.expect(w.table("added"), "SELECT range AS id FROM range(4)")
+func retriesLeaveEachRowOnce(w *writer) {
+	w.write("in/a.csv", "id\n1\n2\n3\n")
+	w.write("f.py", "import os\ndef f(row):\n  assert row['id'] != 2 or os.path.exists('"+w.path("mended")+"')\n  return row\n")
+	partly := func(table string, args ...string) {
+		w.check(os.RemoveAll(w.path("mended")))
+		w.refused("set aside", w.creating(table, append([]string{"--max-bad", "1", "in/", "--python", "f.py:f", "--retries", "0"}, args...)...)...)
+		w.write("mended", "")
+	}
+	w.millrace(w.creating("added", "SELECT 0 AS id")...)
+	partly("added", "--append")
+	w.millrace("retry")
+	w.expect(w.table("added"), "SELECT range AS id FROM range(4)")
 
-		const sum = "SELECT sum(id) AS total FROM input"
-		if partly("replaced", "--python", "f.py:f", "--sql", sum); !w.isDelta() {
-			w.refused("only appends", "retry")
-			w.refused("only appends", w.into("totals", "--incremental", sum, "in/")...)
-			w.verify()
-			return
-		}
-		w.millrace("retry")
-		w.expect("replaced", "SELECT 6 AS total")
-
-		w.millrace(w.creating("totals", "--incremental", sum, "in/")...)
-		w.write("in/b.csv", "id\n4\n")
-		w.millrace(w.into("totals", "--incremental", sum, "in/")...)
-		w.expect("totals", "SELECT 10 AS total")
-
-		w.millrace(w.creating("own", "FROM input", "in/")...)
-		w.millrace(w.into("own", "--overwrite", "SELECT id * 2 AS id FROM 'own'")...)
-		w.expect("own", "SELECT range * 2 AS id FROM range(1, 5)")
+	const sum = "SELECT sum(id) AS total FROM input"
+	if partly("replaced", "--sql", sum); !w.isDelta() {
+		w.refused("only appends", "retry")
+		w.refused("only appends", w.into("totals", "--incremental", sum, "in/")...)
 		w.verify()
-	})
+		return
+	}
+	w.millrace("retry")
+	w.expect("replaced", "SELECT 6 AS total")
+
+	w.millrace(w.creating("totals", "--incremental", sum, "in/")...)
+	w.write("in/b.csv", "id\n4\n")
+	w.millrace(w.into("totals", "--incremental", sum, "in/")...)
+	w.expect("totals", "SELECT 10 AS total")
+
+	w.millrace(w.creating("own", "FROM input", "in/")...)
+	w.millrace(w.into("own", "--overwrite", "SELECT id * 2 AS id FROM 'own'")...)
+	w.expect("own", "SELECT range * 2 AS id FROM range(1, 5)")
+	w.verify()
+}
+
+func clusterWrites(w *writer) {
+	printed := w.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", w.TempDir())
+	w.env = append(w.env, "MILLRACE_SERVER="+printed["listen"])
+	worker := []string{"worker", "--join", printed["gossip"], "--data-root", w.dir}
+	if !w.isDelta() {
+		worker = append(worker, "--data-root", w.warehouse, "--allow-connect", w.catalog)
+	}
+	w.start("name", worker...)
+	for _, run := range [][]string{w.creating("t", "--partition-by", "day", partitions+"(10)"), w.into("t", "--append", partitions+"(10, 20)")} {
+		w.millrace(append([]string{"submit", "--wait"}, run[1:]...)...)
+	}
+	w.expect(w.table("t"), partitions+"(20)")
+	w.verify()
+}
+
+func hostsWrite(w *writer) {
+	if !w.isDelta() {
+		w.Skip("the hosts have a network of their own, without the catalog")
+	}
+	hosts := sshhosts.Start(w.T)
+	self, err := os.Executable()
+	w.check(err)
+	home := hosts.Home("head")
+	w.succeed(w.program("install", self, filepath.Join(home, "millrace")))
+	hosts.Write("head", "tmp/empty", "")
+	hosts.Write("head", "a.csv", "id,k\n0,0\n1,1\n2,0\n")
+	run := w.creating("t", "--ssh", "1/node1", "--partition-by", "k", "FROM input", "a.csv")
+	w.succeed(hosts.Command("head", append([]string{"TMPDIR=/home/try/tmp", "/home/try/millrace"}, run...)...))
+	w.expect(filepath.Join(home, "t"), "SELECT range AS id, range % 2 AS k FROM range(3)")
+	w.verify()
 }

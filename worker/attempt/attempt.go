@@ -140,14 +140,16 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	if r.Roots.Origin() != nil { // the origin decides whether a later run needs the files
 		return err
 	}
-	discarded := map[uint32]bool{}
+	retries := map[uint32]*workpb.JobContext{}
 	for _, c := range contexts {
-		if !discarded[c.GetRetry()] {
-			discarded[c.GetRetry()] = true
-			// A job that never got past planning has usually failed on the same error.
-			if failed := target.Discard(context.Background(), r.Roots, r.Network, c); len(contexts) > 1 || c.GetStage() != nil {
-				err = errors.Join(err, failed)
-			}
+		if retries[c.GetRetry()].GetStage() == nil { // a stage has the plan, which names a table's folder
+			retries[c.GetRetry()] = c
+		}
+	}
+	for _, c := range retries {
+		// A job that never got past planning has usually failed on the same error.
+		if failed := target.Discard(context.Background(), r.Roots, r.Network, c); len(contexts) > 1 || c.GetStage() != nil {
+			err = errors.Join(err, failed)
 		}
 	}
 	return err

@@ -38,10 +38,10 @@ func (p *planner) findOutputTable(ctx context.Context) error {
 }
 
 // lookAtTable is look for a table, which gives the job its columns and partition columns.
-func (p *planner) lookAtTable(ctx context.Context, to *table.Table) error {
-	found, theirs, err := to.Describe(ctx)
-	if isRunning := p.measured != nil || p.grown != nil; err == nil && isRunning { // its files are written for the earlier answer
-		found, theirs = proto.CloneOf(p.job.GetPlan().GetOutputTable()), p.job.GetPlan().GetFileEncoding().GetPartitionBy()
+func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) {
+	found, theirs := proto.CloneOf(p.job.GetPlan().GetOutputTable()), p.job.GetPlan().GetFileEncoding().GetPartitionBy()
+	if isRunning := p.measured != nil || p.grown != nil; !isRunning { // a running job keeps the table that it has found
+		found, theirs, err = to.Describe(ctx)
 	}
 	if p.plan.OutputTable = found; err != nil || found.GetId() == "" {
 		return p.asOutage(err)

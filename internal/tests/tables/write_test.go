@@ -96,7 +96,7 @@ func (w *writer) others(args ...string) *exec.Cmd {
 const everyType = `SELECT range AS id, [range, 0.5]::FLOAT[2] AS vector, v.* FROM range(6), LATERAL (SELECT IF(range IN (2, 3), NULL, {
 	yes: range % 2 = 0, tiny: (range - 3)::TINYINT, unsigned: (4294967295 - range)::UINTEGER, wide: (18446744073709551615 - range)::UBIGINT,
 	total: (range - 3)::HUGEINT * 10000000000000000000000, price: (range - 2.25)::DECIMAL(9, 2), single: (range / 10)::FLOAT,
-	ratio: IF(range = 4, 'nan'::DOUBLE, range / 3), "long text": repeat('é', 40) || range, word: 'w' || range, bytes: encode('b' || range),
+	ratio: IF(range = 4, 'nan'::DOUBLE, range / 3), essay: repeat('é', 40) || range, word: 'w' || range, "raw bytes": encode('b' || range),
 	day: DATE '1969-12-30' + range::INTEGER, local: TIMESTAMP '2026-01-02 03:04:05.678901' + to_hours(range),
 	instant: TIMESTAMPTZ '2026-01-02 03:04:05.678901+02' + to_hours(range), nanos: TIMESTAMP_NS '2026-01-02 03:04:05.678901',
 	kind: 'a'::ENUM('a', 'b'), doc: '{"a":1}'::JSON, uid: ('00000000-0000-0000-0000-00000000000' || range)::UUID,
@@ -107,7 +107,7 @@ const partitions = `SELECT range AS id, ['a/b é', 'x+y%20', NULL, 'NULL', 'k=v:
 
 func othersReadWhatIsWritten(w *writer) {
 	w.millrace(w.creating("types", "--row-group-size", "2", everyType)...)
-	w.expect(w.table("types"), everyType, "word >= 'w5'", "word IS NULL", "price < -2.00", "day < '1969-12-31'", "id = 5")
+	w.expect(w.table("types"), everyType, "word >= 'w5'", "word IS NULL", "essay > '"+strings.Repeat("é", 39)+"'", "price < -2.00", "day < '1969-12-31'", "id = 5")
 
 	w.millrace(w.creating("parts", "--partition-by", "place,day,since", partitions+"(20)")...)
 	w.millrace(w.into("parts", "--append", "SELECT since, day, place, id::INTEGER AS ID FROM ("+partitions+"(20, 30))")...)
@@ -135,6 +135,8 @@ func othersReadWhatIsWritten(w *writer) {
 	w.verify()
 }
 
+func notEmpty(kind *note.Kind, table string) string { return kind.New("name", table).GetText() }
+
 func refusedWritesChangeNothing(w *writer) {
 	const row = "SELECT 1 AS id, 'a' AS k, {x: 1} AS s"
 	w.millrace(w.creating("t", "--partition-by", "k", row)...)
@@ -148,15 +150,16 @@ func refusedWritesChangeNothing(w *writer) {
 		w.refused(text, w.into("t", args...)...)
 	}
 	w.refused(`select CAST("span" AS VARCHAR[]) AS "span"`, w.creating("new", "SELECT [INTERVAL 1 DAY] AS span")...)
+	w.refused("is both the input and the output", w.into("t", "--append", "--incremental", "FROM input", w.table("t"))...)
 	if w.isDelta() {
-		w.failsWith(note.DeltaNotEmpty, w.into("t", row)...)
+		w.refused(notEmpty(note.DeltaNotEmpty, "t"), w.into("t", row)...)
 		w.refused("nullif()", w.into("t", "--append", "SELECT 1 AS id, '' AS k")...)
 		w.write("plain/a.csv", "a\n1\n")
 		w.refused("holds a.csv, but is no Delta table", w.creating("plain", "--overwrite", row)...)
 		w.refused("only through a REST catalog", "run", "-o", "new/", "--output-format", "iceberg", row)
 	} else {
 		w.refused("only appends", w.into("t", "--overwrite", row)...)
-		w.failsWith(note.IcebergNotEmpty, w.into("t", row)...)
+		w.refused(notEmpty(note.IcebergNotEmpty, w.table("t")), w.into("t", row)...)
 	}
 	w.expect(w.table("t"), row)
 	w.verify()

@@ -207,6 +207,9 @@ func (t *Table) takes(c *lake.Change) bool {
 
 // Discard implements sink.Target. It needs no plan.
 func (t *Table) Discard(ctx context.Context) error {
+	if t.job.GetPlanOnly() {
+		return nil
+	}
 	folder, err := t.findFolder(ctx)
 	if err != nil {
 		return err

@@ -30,6 +30,10 @@ const (
 // describeFiles returns published files as the log needs them. Their footers have the statistics, which so don't pass
 // through the coordinator. Reading them also shows that the files are there.
 func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files []*workpb.OutputFile) ([]*lake.File, error) {
+	folder, err := location.Abs(t.dataPath(t.planned.GetFolder()))
+	if err != nil {
+		return nil, err
+	}
 	data, described := t.data(), make([]*lake.File, len(files))
 	calls, ctx := errgroup.WithContext(ctx)
 	calls.SetLimit(bucket.Requests)
@@ -42,7 +46,7 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 				return err
 			}
 			described[i] = &lake.File{
-				Path: location.Join(t.dataPath(t.planned.GetFolder()), file.GetName()), Size: file.GetBytes(), Rows: footer.GetNumRows(),
+				Path: location.Join(folder, file.GetName()), Size: file.GetBytes(), Rows: footer.GetNumRows(),
 				Values: valuesOf(file.GetName()), Bounds: boundsOf(footer, columns),
 			}
 			return nil

@@ -105,13 +105,12 @@ func (t *Table) lastEpoch(ctx context.Context, writer string) (int64, error) {
 }
 
 // dataPath returns the folder for the data files of a table in a folder. A Delta table's comes from the spec,
-// because the plan is another worker's.
+// because the plan is another worker's. It may be relative, which on a host means the user's machine.
 func (t *Table) dataPath(folder string) string {
 	if t.isIceberg() {
 		return location.Join(folder, "data")
 	}
-	path, _ := location.Abs(location.Clean(t.name)) // open reports the error
-	return path
+	return location.Clean(t.name)
 }
 
 func (t *Table) dataIn(folder string) sink.TableFolder {
@@ -129,6 +128,9 @@ func (t *Table) Describe(ctx context.Context) (_ *workpb.OutputTable, partitionB
 	}
 	if s != nil {
 		return &workpb.OutputTable{Folder: s.Folder, Id: s.ID, Version: s.Version, Columns: toProto(s.Columns)}, s.PartitionBy, t.log.CheckWritable(s)
+	}
+	if t.isIceberg() && t.job.GetPlanOnly() { // asking for a folder may create a namespace
+		return &workpb.OutputTable{}, nil, nil
 	}
 	folder, err := t.log.NewFolder(ctx)
 	if err == nil && !t.isIceberg() {

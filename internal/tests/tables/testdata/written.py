@@ -66,8 +66,10 @@ def by_duckdb(table, where):
 def spark():
     from pyspark.sql import SparkSession
 
+    # Spark has the other libraries in that folder itself, in newer versions.
+    jars = [jar for name in ["delta", "iceberg", "unitycatalog"] for jar in glob.glob(f"{os.environ['SPARK_JARS']}/{name}-*.jar")]
     settings = {
-        "spark.driver.extraClassPath": ":".join(glob.glob(os.environ["SPARK_JARS"] + "/*.jar")),
+        "spark.driver.extraClassPath": ":".join(jars),
         "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
         "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
         "spark.sql.session.timeZone": "UTC",
@@ -118,6 +120,8 @@ def beside(table):
     from deltalake.exceptions import CommitFailedError
     from pyiceberg.exceptions import CommitFailedException, ValidationException
 
+    if table.startswith("iceberg:"):  # a compaction must fail if it has missed a commit
+        iceberg(table).transaction().set_properties({"commit.retry.num-retries": "0"}).commit_transaction()
     written = 0
     while not written or not select.select([sys.stdin], [], [], 0.2)[0]:
         row = pa.table({"id": [-written - 1]})

@@ -33,7 +33,7 @@ func (p *planner) listAppended(ctx context.Context, l *source.Lake) (*snapshot, 
 		return nil, nil, err
 	}
 	switch isFirst := done.GetFormat() == pb.Format_FORMAT_UNSPECIFIED; {
-	case p.writesTo(s.Folder):
+	case p.writesTo(s.Folder), s.ID == p.plan.GetOutputTable().GetId():
 		return nil, nil, processor.Fatal("%s is both the input and the output, so each run would read the rows of the last one: choose another output", l.Name)
 	case !isFirst && done.GetId() != s.ID && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP):
 		return nil, nil, refusal(note.OtherTable.New("name", l.Name))

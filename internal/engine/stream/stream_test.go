@@ -492,7 +492,7 @@ func TestRecordsWithoutATimeAreTold(t *testing.T) {
 		{"count(*)", "true", "time_buckets(INTERVAL '20 s', INTERVAL '10 s', ts)", 0, true, true},
 		{"count(*)", "true", "session_start(INTERVAL '10 s', ts)", 0, true, true},
 		{"count(*)", "ts IS NOT NULL", tumbles, 0, false, false},
-		{"count(*)", "true", "time_bucket(INTERVAL '10 s', coalesce(ts, '2020-01-01'))", 0, false, true},
+		{"count(*)", "true", "time_bucket(INTERVAL '10 s', coalesce(ts, '2017-07-14 02:40:00'))", 0, false, true}, // someStart: no record is late
 		{"count(*)", "true", tumbles, pb.Results_RESULTS_CHANGES, false, true},
 	} {
 		to := &table{random: rand.New(rand.NewPCG(1, 9))}

@@ -481,8 +481,8 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	if job.Fault.Class == plan.ClassCrashed {
 		return j.crashes >= 3
 	}
-	if job.Fault.Class == plan.ClassNoRoom && len(b.w.separateWorkers()) == 0 {
-		return true // the only disk is full
+	if job.Fault.Class == plan.ClassNoRoom && b.w.lone != nil {
+		return true // `run` doesn't wait for room; checkUnrunnable has looked for another host
 	}
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
 	stage, records, badHere := int(job.Fault.Range.GetStage()), d.records, bad

@@ -20,7 +20,7 @@ import (
 // checkDecision checks a decision.
 func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 	for _, f := range d.Facts {
-		if f, is := f.(*facts.JobEnded); is && (f.Fault.Class == plan.ClassInputGone || f.Fault.Class == plan.ClassUnable) {
+		if f, is := f.(*facts.JobEnded); is {
 			b.checkUnrunnable(l, f)
 		}
 		if f, is := f.(*facts.RangeFailed); is && f.Class == plan.ClassKilledTime {
@@ -122,10 +122,20 @@ func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 
 // checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
 func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
+	class := f.Fault.GetClass()
+	if class != plan.ClassInputGone && class != plan.ClassUnable && class != plan.ClassNoRoom {
+		return
+	}
 	j := l.ledger.State().Job(jobOf(f))
-	d := b.w.defOf(j.Spec)
+	d, stage := b.w.defOf(j.Spec), int(f.Fault.Range.GetStage())
+	if class == plan.ClassNoRoom && d.runsOnce() { // it has no second attempt
+		return
+	}
+	if j.InPipeline(stage) { // the job ends only when its earlier records have passed, and a worker may attach meanwhile
+		return
+	}
 	for _, k := range b.w.workers {
-		if !k.mayRun(j.StagePlan(int(f.Fault.Range.GetStage()))) {
+		if !k.mayRun(j.StagePlan(stage)) || class == plan.ClassNoRoom && k.wasFull {
 			continue
 		}
 		to := l.links[k.id]

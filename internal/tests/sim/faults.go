@@ -51,6 +51,7 @@ func (w *world) begin() {
 	w.repeat(l.disks, func() {
 		k := one(w, w.workers)
 		k.full, k.broken = w.chance(0.5), w.chance(0.5)
+		k.wasFull = k.wasFull || k.full
 		w.after(w.between(0, 10*time.Second), func() { k.full, k.broken = false, false })
 	})
 	w.repeat(l.outages, func() {

@@ -161,7 +161,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		t.wasUndone = old[i].wasUndone || old[i].hasAside()
 		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
-				t.done[n].pieces = nil
+				t.done[n].pieces, t.done[n].records = nil, 0 // a real plan's limit has a query after it, which keeps them
 			}
 		}
 		j.stages[i] = t

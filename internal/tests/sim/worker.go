@@ -30,6 +30,7 @@ type worker struct {
 	speed        float64
 	drift        float64 // of its clock
 	full, broken bool    // its disk is full; all its attempts fail
+	wasFull      bool    // at any time
 	lost         bool    // it is frozen or dead permanently
 	twin         *worker // another worker with the same name
 	opinion      pb.GossipOpinion

@@ -102,7 +102,7 @@ func (r *letterReading) find() (parts []letterPart, err error) {
 	return parts, nil
 }
 
-// pass sends the letters of a part, except the retried ones and those that the client has.
+// pass sends the letters of a part, except retried letters and letters that the client has.
 func (r *letterReading) pass(ctx context.Context, p letterPart) error {
 	number := p.from
 	return r.l.c.frames(ctx, p.Output, &r.buffer, func(frame []byte) error {

@@ -19,7 +19,7 @@ import (
 const comparedBytes = 64 << 20
 
 // writeLetter writes a dead letter to the --dead-letters file. A stream adds to the letters of its earlier runs.
-// It leaves out those that the file has, because after a crash it reads some records again.
+// It skips a letter that the file already has, because after a crash it reads some records again.
 func (r *reporter) writeLetter(letter *pb.DeadLetter) (err error) {
 	if r.first.GetFollows() && r.deadLetters.stale {
 		if r.oldLetters, err = continueLetters(r.deadLetters); err != nil {

@@ -26,6 +26,8 @@ func TestStreamsRefuseWithAWayOut(t *testing.T) {
 		"'SELECT lead(s) OVER (PARTITION BY id ORDER BY ts) FROM input' a.json": "GROUP BY id with arg_max",
 		"'SELECT sum(s) OVER (PARTITION BY id ORDER BY ts) FROM input' a.json":  "GROUP BY id",
 
+		`"SELECT time_bucket(INTERVAL '1 min', s) AS t, count(*) FROM input GROUP BY t" a.json`: "epoch_ms(ts)",
+
 		"'FROM input JOIN t USING (id)' a.json --table t=" + database:           "a stream reloads a joined file",
 		`"FROM input JOIN ` + database + ` USING (id)" a.json`:                  "a stream reloads a joined file",
 		`"FROM input JOIN postgres_scan('', 'public', 't') USING (id)" a.json`:  "export the table",

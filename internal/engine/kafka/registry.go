@@ -187,7 +187,7 @@ func (r *Registry) byVersion(ctx context.Context, subject string, version int) (
 	return s, err
 }
 
-// references returns the schemas that a schema needs, each after those that it needs itself.
+// references returns the schemas that a schema needs, dependencies first.
 func (r *Registry) references(ctx context.Context, of sr.Schema) (sources []schema.Source, err error) {
 	var seen []sr.SchemaReference
 	size := len(of.Schema)

@@ -88,7 +88,7 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 			return err
 		}
 	}
-	if n.stage.GetSql() == "" && !jobspec.KeepsRecords(n.stage.GetPythonOptions()) { // it makes all values anew
+	if n.stage.GetSql() == "" && !jobspec.KeepsRecords(n.stage.GetPythonOptions()) { // it replaces all values
 		b.passages, b.passageSteps = nil, nil
 	}
 	switch s := n.stage; {

@@ -28,7 +28,7 @@ func (p *planner) hasRegistry() bool { return p.spec.GetSource().GetKafka().GetR
 
 func writesAvro(spec *pb.JobSpec) bool { return spec.GetSink().GetKafka().GetRegistry() != "" }
 
-// readSchemas finds the columns of the topics' latest schemas, and of those that some messages have.
+// readSchemas finds the columns of the topics' latest schemas, and of the schemas of sampled messages.
 func (p *planner) readSchemas(ctx context.Context, sample []*kgo.Record) error {
 	of := p.spec.GetSource().GetKafka()
 	decoder, err := kafka.NewDecoder(p.deps.Network, of, 0)

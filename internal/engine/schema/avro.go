@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Avro parses an Avro schema. The references define named types, each after those that it uses.
+// Avro parses an Avro schema. The references define named types, dependencies first.
 func Avro(text string, references []Source) (*Schema, error) {
 	var cache avro.SchemaCache
 	anyName := avro.WithLaxNames(nil) // registries accept names such as my-topic

@@ -52,7 +52,7 @@ var jsonTypes = map[string]string{
 type jsonCompiler struct {
 	size
 	documents map[string]json.RawMessage            // by the name in references; "" for the schema itself
-	objects   map[string]map[string]json.RawMessage // those that references pass through, by their own reference
+	objects   map[string]map[string]json.RawMessage // the parsed objects on the paths of references, by path
 	parsed    int                                   // bytes; see maxParsedBytes
 }
 
@@ -109,7 +109,7 @@ func (c *jsonCompiler) alternatives(text json.RawMessage, document string, outer
 	return types
 }
 
-// typeNames returns the names under "type", or those that other keywords imply.
+// typeNames returns the names under "type", or the types that other keywords imply.
 func (k *jsonKeywords) typeNames() (names []string) {
 	list, isList := k.Type.([]any)
 	if !isList {

@@ -145,7 +145,7 @@ func (f *ProtoFile) Message(name string) (*Schema, error) {
 	return s, nil
 }
 
-// protoFields returns a message's fields. Those that can't be unset have a default.
+// protoFields returns a message's fields. A field that can't be unset has a default.
 func protoFields(list protoreflect.FieldDescriptors) (fields []field) {
 	for i := range list.Len() {
 		f, value := list.Get(i), protoDecoder{}

@@ -11,7 +11,7 @@ import (
 const maxDigits = 38
 
 // widerTypes lists the types that a type becomes, the narrowest first. A DOUBLE doesn't hold every BIGINT, but the
-// reader refuses those that it would round.
+// reader refuses a value that it would round.
 var widerTypes = map[string][]string{
 	"INTEGER":  {"BIGINT", "HUGEINT", "DOUBLE"},
 	"UINTEGER": {"BIGINT", "UBIGINT", "HUGEINT", "DOUBLE"},

@@ -260,23 +260,7 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if err = k.checkBookmark(ctx); err != nil {
 		return nil, err
 	}
-	if k.sink, err = s.deps.Sink(); err != nil {
-		return nil, err
-	}
-	if k.webhook, _ = k.sink.(*webhook.Webhook); k.webhook != nil && len(k.Sink) > 0 {
-		if err = k.webhook.Recall(k.Sink); err != nil {
-			return nil, err
-		}
-	}
-	lastMark := k.sink.Fence
-	if k.prepares() {
-		lastMark = k.sink.Last
-	}
-	last, err := lastMark(ctx)
-	if err == nil {
-		err = k.adopt(ctx, last)
-	}
-	if err != nil {
+	if err = s.openSink(ctx, k); err != nil {
 		return nil, err
 	}
 	input, err := s.deps.Source()
@@ -286,4 +270,25 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	k.admit(s.deps.Accept)
 	k.read(input)
 	return k, nil
+}
+
+// openSink gives a keeper its sink, and lets it continue from the sink's last mark.
+func (s *step) openSink(ctx context.Context, k *keeper) (err error) {
+	if k.sink, err = s.deps.Sink(); err != nil {
+		return err
+	}
+	if k.webhook, _ = k.sink.(*webhook.Webhook); k.webhook != nil && len(k.Sink) > 0 {
+		if err = k.webhook.Recall(k.Sink); err != nil {
+			return err
+		}
+	}
+	lastMark := k.sink.Fence
+	if k.prepares() {
+		lastMark = k.sink.Last
+	}
+	last, err := lastMark(ctx)
+	if err != nil {
+		return err
+	}
+	return k.adopt(ctx, last)
 }

@@ -1,0 +1,324 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// record is one of a fragment: when it was, and to whom it belongs.
+type record struct {
+	at  int // in seconds
+	key string
+}
+
+func (r record) line() string {
+	return fmt.Sprintf(`{"ts":"%s","pad":"x","key":"%s"}`+"\n", time.Unix(int64(r.at), 0).UTC().Format("2006-01-02 15:04:05"), r.key)
+}
+
+// log is a topic: it can be read again from any position, in pieces that differ each time.
+type log struct {
+	fragments map[string][]record
+	sample    []byte // in place of the first records
+	seed      uint64
+	runs      atomic.Uint64
+}
+
+func (l *log) Sample(context.Context) ([]byte, string, error) {
+	if l.sample != nil {
+		return l.sample, "", nil
+	}
+	var text []byte
+	for _, name := range slices.Sorted(maps.Keys(l.fragments)) {
+		text = append(text, l.fragments[name][0].line()...)
+	}
+	return text, "", nil
+}
+
+func (l *log) Since(context.Context, time.Time) (sources.Positions, error) { return nil, nil }
+
+func (l *log) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+	at, random := sources.Positions{}, rand.New(rand.NewPCG(l.seed, l.runs.Add(1)))
+	for name := range l.fragments {
+		at[name] = from[name]
+		to.Expect(name)
+	}
+	for len(at) > 0 {
+		for _, name := range slices.Sorted(maps.Keys(at)) {
+			records := l.fragments[name][at[name]:]
+			n := min(random.IntN(20), len(records))
+			p := sources.Piece{Fragment: name, Name: name, From: at[name], To: at[name] + int64(n), Came: time.Now()}
+			for i, r := range records[:n] {
+				p.Text, p.Ends = append(p.Text, r.line()...), append(p.Ends, sources.End{Bytes: len(r.line()), Position: p.From + int64(i) + 1})
+			}
+			if n > 0 {
+				if err := to.Put(ctx, p); err != nil {
+					return err
+				}
+			}
+			if at[name] = p.To; n == len(records) {
+				to.Rest(name)
+				delete(at, name)
+			}
+		}
+	}
+	return nil
+}
+
+// table is a sink that fails at times, before it has committed or behind that.
+type table struct {
+	lock   sync.Mutex
+	rows   []row
+	mark   []byte
+	owner  int
+	random *rand.Rand
+	fails  float64
+}
+
+type row struct {
+	T   string
+	Key string
+	N   int
+}
+
+type writer struct {
+	*table
+	number int
+}
+
+var errBroken = errors.New("the connection broke")
+
+func (w *writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
+
+func (*writer) Check(context.Context) error { return nil }
+
+func (w *writer) Fence(context.Context) ([]byte, error) {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	w.owner++
+	w.number = w.owner
+	return w.mark, nil
+}
+
+func (w *writer) Commit(_ context.Context, r *sink.Results, mark []byte) error {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	if w.number != w.owner || w.random.Float64() < w.fails/2 {
+		return errBroken
+	}
+	for _, batch := range r.Records {
+		var text bytes.Buffer
+		encoder, err := format.NewEncoder(pb.Format_FORMAT_JSON, &text, batch.Schema(), format.EncoderOptions{})
+		if err == nil {
+			err = errors.Join(encoder.Write(batch), encoder.Close())
+		}
+		if err != nil {
+			return err
+		}
+		for d := json.NewDecoder(&text); d.More(); {
+			var next row
+			if err := d.Decode(&next); err != nil {
+				return err
+			}
+			w.rows = append(w.rows, next)
+		}
+	}
+	w.mark = slices.Clone(mark)
+	if w.random.Float64() < w.fails/2 {
+		return errBroken
+	}
+	return nil
+}
+
+func (w *writer) Close() error { return nil }
+
+// bytesOf is an output in memory.
+type bytesOf struct {
+	processor.Output
+	bytes.Buffer
+}
+
+func (b *bytesOf) Write(p []byte) (int, error) { return b.Buffer.Write(p) }
+
+// player runs a query over a log, from checkpoint to checkpoint, of which some are lost with
+// their worker.
+type player struct {
+	t          testing.TB
+	random     *rand.Rand
+	fails      float64
+	step       processor.Step
+	again      func() processor.Step
+	checkpoint []byte
+	late       int64
+	leases     int64 // that were done
+	ended      bool
+	notes      []*pb.Note
+}
+
+// play runs a query over a log until it ends, and returns how many records were late.
+func play(t testing.TB, query string, follow *pb.Follow, input sources.Source, from *log, to *table) (late int64) {
+	p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, follow, input, from, to)
+	for !p.ended {
+		p.lease()
+	}
+	return p.late
+}
+
+func newPlayer(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, input sources.Source, from *log, to *table, options ...func(*stream.Deps)) *player {
+	deps := stream.Deps{
+		Every:  time.Duration(to.random.IntN(30)) * time.Millisecond,
+		Source: func() (sources.Source, error) { return input, nil },
+		Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
+	}
+	for _, set := range options {
+		set(&deps)
+	}
+	p := &player{t: t, random: to.random, fails: to.fails, again: following(t, job, query, follow, from, deps)}
+	p.step = p.again()
+	return p
+}
+
+// following plans a query over JSON that never ends, and returns what makes its step.
+func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
+	engine := sql.NewEngine(sql.Options{Idle: stream.Instances})
+	t.Cleanup(func() { engine.Close() })
+	source := job.GetSpec().GetSource()
+	if source == nil {
+		source = &pb.Source{Files: []string{"input"}, Format: pb.Format_FORMAT_JSON}
+	}
+	if windowed, _ := regexp.MatchString(`time_bucket|session_|DISTINCT.*ORDER BY`, query); !windowed { // other queries refuse these options
+		follow = proto.CloneOf(follow)
+		follow.Late, follow.Idle, follow.KeepLate = nil, nil, false
+	}
+	job.Spec = &pb.JobSpec{Source: source, Follow: follow, Delay: job.GetSpec().GetDelay(), Tables: job.GetSpec().GetTables(), Bookmark: job.GetSpec().GetBookmark()}
+	job.Spec.IfChanged = []pb.IfChanged{pb.IfChanged_IF_CHANGED_KEEP}
+	for stage := range strings.SplitSeq(query, ";") {
+		job.Spec.Stages = append(job.Spec.Stages, &pb.Stage{Processor: &pb.Stage_Sql{Sql: stage}})
+	}
+	plan, err := planner.Plan(t.Context(), job, planner.Deps{Store: deps.Store, EarlierStream: stream.Earlier, Queries: engine.Planner, Begin: func(ctx context.Context, _ *pb.JobSpec) (*planner.Beginning, error) {
+		text, _, err := from.Sample(ctx)
+		if err != nil {
+			return nil, err
+		}
+		path := filepath.Join(t.TempDir(), "start")
+		return &planner.Beginning{Path: path}, os.WriteFile(path, text, 0o600)
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	job.Plan = plan
+	if err := planner.Verify(t.Context(), &workpb.JobContext{Spec: job.Spec, Plan: &workpb.Plan{}, Stage: plan.GetStages()[0]}, planner.Deps{Queries: engine.Planner}); err != nil {
+		t.Fatal(err)
+	}
+	deps.Make = func(s *workpb.Step) (processor.Step, error) {
+		if s.GetSql() == nil {
+			return nil, fmt.Errorf("no step %v", s)
+		}
+		return engine.Step(s.GetSql(), nil), nil
+	}
+	return func() processor.Step { return stream.New(plan.GetStages()[0].GetSteps()[0].GetStream(), job, deps) }
+}
+
+// lease goes on to the next checkpoint.
+func (p *player) lease() {
+	var counted, aside int64
+	ended := false
+	a := attempt(p.leases, 1+uint32(p.random.IntN(6)))
+	a.Last, a.Count = func() { ended = true }, func(name string, n int64) { counted += n }
+	a.Skip = func(*processor.BadRecord) error { aside++; return nil }
+	a.LogNote = func(n *pb.Note) { p.notes = append(p.notes, n) }
+	in := checkpointOf(p.checkpoint)
+	out := &bytesOf{}
+	switch err := p.step.Run(p.t.Context(), a, in, out); {
+	case err != nil && !errors.Is(err, errBroken):
+		p.t.Fatal(err)
+	case err != nil:
+	case !ended && p.random.Float64() < p.fails: // its worker died before it could report
+		p.leave()
+		p.step = p.again()
+	default:
+		if aside != counted {
+			p.t.Errorf("%d records were late, and %d were set aside", counted, aside)
+		}
+		p.checkpoint, p.late, p.leases, p.ended = out.Bytes(), p.late+counted, p.leases+1, ended
+	}
+}
+
+// leave ends what waits for a lease.
+func (p *player) leave() {
+	if err := p.step.Close(); err != nil {
+		p.t.Fatal(err)
+	}
+}
+
+// random makes a log of some fragments whose times go up, each at its own pace, and fall
+// back by less than so many seconds.
+func random(r *rand.Rand, jitter int) *log {
+	l := &log{fragments: map[string][]record{}, seed: r.Uint64()}
+	for f := range 1 + r.IntN(4) {
+		at, records := 1_500_000_000+r.IntN(50), []record{}
+		for range 1 + r.IntN(400) {
+			at += r.IntN(3)
+			records = append(records, record{at - r.IntN(jitter+1), string(rune('a' + r.IntN(3)))})
+		}
+		l.fragments[fmt.Sprint("f", f)] = records
+	}
+	return l
+}
+
+// counts is the model: how many records there are of each key in each window of ten seconds.
+func (l *log) counts() map[row]int {
+	all := map[row]int{}
+	for _, records := range l.fragments {
+		for _, r := range records {
+			start := r.at - (r.at-946857600)%10 // windows are counted from 2000-01-03
+			all[row{T: time.Unix(int64(start), 0).UTC().Format("2006-01-02 15:04:05"), Key: r.key}]++
+		}
+	}
+	return all
+}
+
+// missingIn returns how many records the counts of windows lack. No window may come twice.
+func (l *log) missingIn(t *testing.T, rows []row) int64 {
+	want, missing := l.counts(), 0
+	for _, got := range rows {
+		of := row{T: got.T, Key: got.Key}
+		n, known := want[of]
+		if !known || got.N > n {
+			t.Errorf("%+v was told, and there are %d, or it was told twice", got, n)
+		}
+		delete(want, of)
+		missing += n - got.N
+	}
+	for _, n := range want {
+		missing += n
+	}
+	return int64(missing)
+}

@@ -82,7 +82,7 @@ func TestPoolExchangeWithAClosedPort(t *testing.T) {
 			t.Errorf("the coordinator has received %d of %d bytes, which is not the part of one worker", received["head"], exchanged)
 		}
 	}
-	if n := strings.Count(up.log.String(), "asked to move its outputs"); n != 1 {
+	if n := strings.Count(up.log.String(), "which moves them to the store"); n != 1 {
 		t.Errorf("there were %d hand-overs, want 1\n%s", n, up.log)
 	}
 }

@@ -53,6 +53,8 @@
 //   - Which field of a Delta or Iceberg table's file is a column? findField and widens in source/mapping.go.
 //   - How are deleted rows left out? storedRows in source/snapshot_read.go, renumbered in excerpt/lake.go, and
 //     notDeleted in processors/sql/lake.go.
+//   - Which features may a Delta table have? readable in lake/delta/features.go. When do two commits conflict? rebase in
+//     lake/delta/commit.go. How far are its statistics trusted? bound in lake/delta/stats.go.
 //   - Which deletes apply to a file of an Iceberg table? of in lake/iceberg/deletes.go. Where are the files of a
 //     copied table? resolve in lake/iceberg/metadata.go. Why is a commit made once? Commit in lake/iceberg/commit.go.
 //   - Does a query get a virtual column, and which time do its clocks show? reach in planner/derive/virtual.go,

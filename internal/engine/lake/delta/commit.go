@@ -64,7 +64,7 @@ func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 			return nil
 		}
 		if d == nil {
-			if d, err = t.draft(ctx, c); err != nil {
+			if d, err = t.draft(ctx, c, s); err != nil {
 				return err
 			}
 		} else if s.version != d.checked {
@@ -115,7 +115,8 @@ type draft struct {
 	checked    int64           // the last version that is known not to conflict
 }
 
-func (t *Table) draft(ctx context.Context, c *lake.Change) (_ *draft, err error) {
+// draft converts a change, given the latest state.
+func (t *Table) draft(ctx context.Context, c *lake.Change, latest *state) (_ *draft, err error) {
 	d := &draft{Change: c, partitions: map[string]bool{}, files: map[string]bool{}, checked: -1}
 	base := emptyState()
 	if c.Base == nil {
@@ -126,7 +127,7 @@ func (t *Table) draft(ctx context.Context, c *lake.Change) (_ *draft, err error)
 			return nil, processor.Fatal("the Delta table %s can't be created: it %v", t.folder, err)
 		}
 	} else {
-		if base, err = t.baseOf(ctx, c); err != nil {
+		if base, err = t.baseOf(ctx, d, latest); err != nil {
 			return nil, err
 		}
 		d.schema, d.checked = base.schema, base.version
@@ -149,16 +150,13 @@ func (t *Table) draft(ctx context.Context, c *lake.Change) (_ *draft, err error)
 
 // baseOf returns the state that a change was made for. An append needs only its columns, so the latest state
 // serves for a stream, whose base may be long gone.
-func (t *Table) baseOf(ctx context.Context, c *lake.Change) (*state, error) {
-	if len(c.Remove) > 0 || c.Replaces != lake.ReplacesNothing {
-		return t.stateOf(ctx, c.Base)
-	}
-	t.lock.Lock()
-	defer t.lock.Unlock()
-	if t.latest == nil {
+func (t *Table) baseOf(ctx context.Context, d *draft, latest *state) (*state, error) {
+	if !d.isAppend() {
+		return t.stateOf(ctx, d.Base)
+	} else if latest.version < 0 {
 		return nil, t.refuse("is gone")
 	}
-	return t.latest, t.checkBase(t.latest, c.Base)
+	return latest, t.checkBase(latest, d.Base)
 }
 
 func (d *draft) isAppend() bool { return len(d.Remove) == 0 && d.Replaces == lake.ReplacesNothing }
@@ -278,7 +276,7 @@ func (t *Table) checkBase(s *state, base *lake.Snapshot) error {
 		return t.replaced()
 	}
 	if !sameFields(s.schema.fields, base.Columns) || !slices.Equal(s.schema.partitionBy, base.PartitionBy) {
-		return t.refuse("has got other columns or partitions while the job ran. Nothing was committed: run the job again")
+		return t.refuse("was given other columns or partitions while the job ran. Nothing was committed: run the job again")
 	}
 	return t.checkWritable(s)
 }

@@ -227,6 +227,8 @@ func TestAWriterThatWasIdle(t *testing.T) {
 	m.files = withCommits(strings.Replace(created, `"one"`, `"two"`, 1), added("a"), added("b"), added("c"), added("d")).files
 	change.Epoch++
 	expect(t, afterCommit(t, m, idle, change), "!replaced by another table")
+	clear(m.files)
+	expect(t, afterCommit(t, m, idle, change), "!is gone")
 }
 
 func TestAFailedCheckpointFailsNoCommit(t *testing.T) {

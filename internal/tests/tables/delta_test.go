@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// Each seed has another partitioning.
+// The seeds go through five partitionings.
 func TestDeltaHistoriesAgreeWithDeltalake(t *testing.T) {
 	u := newUser(t)
 	self, err := os.Executable()
@@ -16,7 +16,7 @@ func TestDeltaHistoriesAgreeWithDeltalake(t *testing.T) {
 	script, err := filepath.Abs("testdata/delta_history.py")
 	u.check(err)
 	seeds := []string{"3"}
-	if os.Getenv("TABLE_TESTS") == "full" {
+	if *everyTable {
 		seeds = []string{"0", "1", "2", "3", "4", "5", "6", "7", "8", "9"}
 	}
 	u.succeed(u.program("python3", append([]string{script, self}, seeds...)...))

@@ -58,7 +58,10 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 		}
 		return nil
 	}
-	if isTable := formats.Lake(formats.Of(parseFormat(w.Format))); isTable || !jobspec.GoesToClient(spec.GetSink()) { // the job's check asks for a folder
+	if formats.Lake(formats.Of(parseFormat(w.Format))) && spec.GetSink().GetFiles() == nil {
+		return rpc.Errorf(api.Invalid, "--output-format %s writes a table: name it, as in -o FOLDER/ for Delta or -o iceberg://HOST/NAMESPACE/TABLE", w.Format)
+	}
+	if !jobspec.GoesToClient(spec.GetSink()) {
 		return w.prepareSink(spec)
 	}
 	stages := jobspec.Stages(spec)

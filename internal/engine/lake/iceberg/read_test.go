@@ -236,6 +236,14 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+func TestAMetadataFileCantChooseItsFolder(t *testing.T) {
+	m := newMade()
+	m.json["location"] = "/"
+	m.memory["/download/v1.metadata.json"] = must(json.Marshal(m.json))
+	_, err := Open(m.memory, "/download/v1.metadata.json").Snapshot(t.Context(), lake.At{})
+	wantError(t, err, "outside its Iceberg table")
+}
+
 func TestTheHintFindsTheCurrentMetadata(t *testing.T) {
 	for hint, want := range map[string]string{"1": "v2.gz", "00007-abc": "00007-abc", "v1.metadata.json": "v1"} {
 		m := newMade()

@@ -105,8 +105,12 @@ func (t *table) listing(ctx context.Context, s *lake.Snapshot) (_ *listing, err 
 	return newListing(t.storage, m, s.Columns), nil
 }
 
-// loadFile reads a metadata file. The table's folder is where that file is found, whatever the file says.
+// loadFile reads a metadata file. The table's folder is where that file is found, whatever the file says: with the
+// location /, it could otherwise name any file.
 func loadFile(ctx context.Context, storage lake.Storage, path string) (*metadata, error) {
+	if location.Base(location.Dir(path)) != metadataFolder {
+		return nil, processor.Fatal("%s is outside its Iceberg table: name a file in the table's folder %s/", path, metadataFolder)
+	}
 	content, err := readFile(ctx, storage, path)
 	if err != nil {
 		return nil, err
@@ -115,11 +119,7 @@ func loadFile(ctx context.Context, storage lake.Storage, path string) (*metadata
 	if err != nil {
 		return nil, err
 	}
-	if location.Base(location.Dir(path)) == metadataFolder {
-		m.folder = location.Dir(location.Dir(path))
-	} else if _, err := lake.Within(m.folder, path); err != nil {
-		return nil, processor.Fatal("%s is outside its Iceberg table: name a file in the table's folder %s/", path, metadataFolder)
-	}
+	m.folder = location.Dir(location.Dir(path))
 	m.name = m.folder
 	return m, nil
 }

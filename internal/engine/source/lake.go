@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"path/filepath"
 	"regexp"
@@ -14,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -92,10 +94,11 @@ func managed(folder, table string) error {
 // isIn reports whether a folder is a table of the format.
 func (l lakeFormat) isIn(folder string, in *roots.Roots) bool {
 	log := filepath.Join(folder, l.log)
-	if info, err := in.Stat(log); err != nil || !info.IsDir() {
-		return false
-	} else if l.entry == "" {
-		return true
+	if info, err := in.Stat(log); err != nil {
+		_, err = in.Lstat(log) // a link that is broken, or leaves the roots
+		return err == nil && l.entry == ""
+	} else if !info.IsDir() || l.entry == "" {
+		return info.IsDir()
 	}
 	entries, _ := in.ReadDir(log) // an unreadable folder is no proof
 	name := regexp.MustCompile(l.entry)
@@ -123,6 +126,8 @@ func (l lakeFormat) problem(folder string) error {
 	advice := "name its folder alone, and choose rows with WHERE"
 	if l.format == pb.Format_FORMAT_UNSPECIFIED {
 		advice = "export it to Parquet first, for example with Spark"
+	} else if location.IsURL(folder) && FormatCalled(folder) != pb.Format_FORMAT_UNSPECIFIED { // see lakeFormatIn
+		advice = fmt.Sprintf("its name ends like a file's, so write %s('%s')", formats.Of(l.format).Functions[0], folder)
 	}
 	return Problemf("%s: is %s, whose files also hold deleted and replaced rows: %s", folder, l.name, advice)
 }

@@ -141,10 +141,10 @@ func TestListingTakesFewPages(t *testing.T) {
 
 func TestLakesOfObjectsAreRefused(t *testing.T) {
 	b := bucketOf("d/_delta_log/0.json", "d/y=1/a.parquet", "d/part-0.parquet", "i/metadata/v1.metadata.json", "i/data/y=1/a.parquet",
-		"p/metadata/notes.txt", "p/data/a.parquet")
+		"p/metadata/notes.txt", "p/data/a.parquet", "t.parquet/_delta_log/0.json", "t.parquet/a.parquet")
 	for entry, want := range map[string]string{
 		"d": "Delta", "d/y=1": "Delta", "d/part-*": "Delta", "**/*.parquet": "Delta", "i": "Iceberg", "i/data/*/*.parquet": "Iceberg",
-		"d/part-0.parquet": "<nil>", "d/_delta_log": "<nil>", "p/data": "<nil>",
+		"d/part-0.parquet": "<nil>", "d/_delta_log": "<nil>", "p/data": "<nil>", "t.parquet": "write delta_scan(",
 	} {
 		if _, err := b.find(t.Context(), entry); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: got %v, want %s", entry, err, want)

@@ -39,6 +39,9 @@ func openError(f *workpb.Fragment, err error) error {
 	switch {
 	case isOutside(err):
 		return processor.InputGone("%v", err)
+	case errors.Is(err, fs.ErrNotExist) && f.GetLake() != nil:
+		return processor.InputGone("%s is no longer there, as after a vacuum of its table: read the table's current version in a new job; "+
+			"with --incremental, run once with --overwrite, which deletes the earlier output and reads the whole table", f.GetPath()).WithKind(note.InputChanged)
 	case errors.Is(err, fs.ErrNotExist):
 		return gone(f, "is no longer there")
 	case errors.Is(err, fs.ErrPermission):

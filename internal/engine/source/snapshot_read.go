@@ -117,7 +117,7 @@ func (o Options) deletedRows(ctx context.Context, f *workpb.Fragment) (*roaring6
 
 // deletesFailed returns the failure for deleted rows that can't be read.
 func deletesFailed(ctx context.Context, f *workpb.Fragment, d *workpb.LakeDeletes, err error) error {
-	own := &workpb.Fragment{Path: d.GetPath(), Name: d.GetPath()}
+	own := &workpb.Fragment{Path: d.GetPath(), Name: d.GetPath(), Lake: f.GetLake()}
 	switch {
 	case RequestFailure(err) != nil:
 		return readFailed(ctx, own, err)

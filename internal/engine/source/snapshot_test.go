@@ -114,7 +114,7 @@ func TestFileThatContradictsItsLogIsRefused(t *testing.T) {
 				f.Rows = 7
 			}
 		},
-		"is no longer there": func(_ *lake.Snapshot, f *lake.File) {
+		"as after a vacuum": func(_ *lake.Snapshot, f *lake.File) {
 			for i := range f.Deletes {
 				f.Deletes[i].Path += "-gone"
 			}

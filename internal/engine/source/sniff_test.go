@@ -161,13 +161,16 @@ func TestLakeTablesAreRefused(t *testing.T) {
 		"delta/_delta_log/1.checkpoint.parquet", "delta/_delta_log/2.checkpoint.parquet", "delta/a.parquet", "delta/b.parquet", "delta/k=1/a.parquet",
 		"hudi/.hoodie/hoodie.properties", "hudi/2026/01/a.parquet",
 		"ice/metadata/00001-9f.metadata.json", "ice/data/k=1/a.parquet",
-		"plain/metadata/about.metadata.json", "plain/data/a.parquet",
+		"plain/metadata/about.metadata.json", "plain/data/a.parquet", "linked/a.parquet",
 	} {
 		write(t, name, "{}")
 	}
+	if err := os.Symlink("unmounted", "linked/_delta_log"); err != nil {
+		t.Fatal(err)
+	}
 	for entries, want := range map[string]string{
 		"delta": "Delta", "delta/*.parquet": "Delta", "**/k=1/a.parquet": "Delta", "delta/k=1": "Delta", "delta/a.parquet delta/b.parquet": "Delta",
-		"hudi/2026": "Hudi", "ice": "Iceberg", "ice/data/**/*.parquet": "Iceberg",
+		"hudi/2026": "Hudi", "ice": "Iceberg", "ice/data/**/*.parquet": "Iceberg", "linked/*": "Delta",
 		"./delta/a.parquet": "can't be read as Parquet", "delta/_delta_log/*": "can't be read as Parquet", "plain/data": "can't be read as Parquet",
 	} {
 		if _, _, err := plan(t, files(strings.Fields(entries)...)); err == nil || !strings.Contains(err.Error(), want) {

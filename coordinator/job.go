@@ -147,7 +147,7 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	}
 	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); stage == 0 && len(pinned) > 0 { // and so have the tables
 		c.Plan = cmp.Or(c.Plan, &workpb.Plan{})
-		c.Plan.Snapshots = pinned
+		c.Plan.Snapshots, c.Plan.LakeSchema = pinned, sj.Plan.GetLakeSchema()
 	}
 	if stage == 0 || plan.Scans(sj.StagePlan(stage)) {
 		c.FileList = wire.FileList(sj.Plan)

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -55,14 +57,13 @@ func (all *lakes) open(ctx context.Context, l *source.Lake, zone string) (*snaps
 	if s := all.opened[l.Key]; s != nil {
 		return s, nil
 	}
-	// The job's choice comes first: by its number, an Iceberg snapshot may have older columns.
 	s, err := l.Chosen(ctx, zone)
 	if i := slices.IndexFunc(all.pinned, func(pin *workpb.LakeSnapshot) bool { return pin.GetTable() == l.Key }); i >= 0 && err == nil {
 		switch pin := all.pinned[i]; {
 		case pin.GetId() != s.ID:
 			return nil, processor.Fatal("%s was replaced by another table since the job began: start a new job", l.Name)
 		case pin.GetVersion() != s.Version:
-			s, err = l.Snapshot(ctx, lake.At{Version: new(pin.GetVersion())})
+			s, err = l.Earlier(ctx, s, pin.GetVersion())
 		}
 	}
 	if err != nil {
@@ -125,6 +126,9 @@ func (p *planner) readLake(ctx context.Context, l *source.Lake) error {
 	read, err := source.OfSnapshot(s.Snapshot, files, l.Folder(s.Snapshot))
 	if err != nil {
 		return err
+	}
+	if had := p.before.GetLakeSchema(); had.GetTableId() == s.ID && !proto.Equal(had, read.GetLakeSchema()) {
+		return processor.Fatal("the columns of %s have changed since the job began: start a new job", l.Name)
 	}
 	p.lake = &lakeFiles{s, make(map[*workpb.Fragment]*lake.File, len(files))}
 	for i, f := range files {

@@ -178,6 +178,16 @@ func (l *Lake) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error)
 	return s, lakeError(err)
 }
 
+// Earlier returns the snapshot that Chosen gave when the table was at a version. An Iceberg table's columns change
+// without a new snapshot, so those that the version was written with may be older than the job.
+func (l *Lake) Earlier(ctx context.Context, chosen *lake.Snapshot, version int64) (*lake.Snapshot, error) {
+	s, err := l.Snapshot(ctx, lake.At{Version: &version})
+	if err == nil && l.Format == pb.Format_FORMAT_ICEBERG && len(l.Choices) == 0 {
+		s.Columns, s.PartitionBy = chosen.Columns, chosen.PartitionBy
+	}
+	return s, err
+}
+
 // Files returns a snapshot's files. If after is set, it returns those whose rows were appended after that version.
 func (l *Lake) Files(ctx context.Context, s *lake.Snapshot, after *int64) (files []*lake.File, _ error) {
 	var all iter.Seq2[*lake.File, error]

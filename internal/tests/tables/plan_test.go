@@ -63,7 +63,7 @@ func TestPlanning(t *testing.T) {
 	s.check(json.Unmarshal([]byte(s.succeed(s.program("python3", args...)).out), s))
 	for name, test := range map[string]func(shop){
 		"names": shop.names, "refusals": shop.refusals, "filters": shop.filters, "requests": shop.requests,
-		"incremental": shop.incremental, "retried": shop.retried, "restarted": shop.restarted, "cluster": shop.cluster,
+		"incremental": shop.incremental, "retried": shop.retried, "altered": shop.altered, "restarted": shop.restarted, "cluster": shop.cluster,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -220,6 +220,24 @@ func (s shop) retried() {
 		s.millrace("retry", "--store", table+".store", "--env", "TOKEN=1")
 		s.gives("1 2", "run", "SELECT id FROM input", flags[1])
 	}
+}
+
+// altered retries a job over an Iceberg table whose columns are newer than its snapshot.
+func (s shop) altered() {
+	alter := func(statements string) {
+		s.python(`import sys, pyarrow as pa
+from pyiceberg.catalog.rest import RestCatalog
+t = RestCatalog("test", uri="http://" + sys.argv[1]).create_table_if_not_exists("shop.altered", pa.schema({"a": pa.int64()}))
+`+statements, s.catalog)
+	}
+	alter(`t.append(pa.table({"a": [1, 2, 3]})); t.update_schema().rename_column("a", "b").commit()`)
+	s.write("altered.py", "import os\ndef f(row):\n    assert sum(row.values()) <= int(os.getenv('MOST', 1))\n    return {'b': row.get('b', 0)}\n")
+	s.refused("millrace retry", "run", "--store", "altered.store", "--retries", "0", "--max-bad", "2", "--python", "altered.py:f", s.url("altered"), "-o", "altered/")
+	alter(`t.append(pa.table({"b": [4]}))`)
+	s.refused("millrace retry", "retry", "--store", "altered.store", "--env", "MOST=2")
+	s.gives("1 2", "run", "FROM input", "altered")
+	alter(`t.update_schema().rename_column("b", "c").commit()`)
+	s.refused("have changed since the job began", "retry", "--store", "altered.store", "--env", "MOST=3")
 }
 
 // restarted changes a table between a job's first plan and the value that disproves a guessed type.

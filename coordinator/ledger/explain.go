@@ -127,6 +127,8 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
 	} else if leased > 0 && k.role != roleStream { // a stream with a lease is running
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased + j.leases - k.leases})
+	} else if len(reasons) == 0 && k.isFed() && j.leases > 0 { // its next call needs the records of a running batch
+		reasons = append(reasons, why.Reason{Kind: why.Leased, N: j.leases})
 	}
 	if n := k.stage; n > 0 && j.awaitsInputs(n+1) {
 		reasons = append(reasons, why.Reason{Kind: why.Later, Name: plan.Label(k.job.Plan, n+1), N: int(k.durable.Done.Size), M: int(k.durable.Width)})

@@ -23,7 +23,7 @@ func Iceberg(warehouse string) (*Server, error) {
 	libraries := filepath.Join(cache, "millrace", "servers", "iceberg")
 	java, err := exec.LookPath("java")
 	if _, missing := os.Stat(filepath.Join(libraries, "IcebergCatalog.class")); err != nil || missing != nil {
-		return nil, fmt.Errorf("Iceberg's catalog: %w (run scripts/servers)", ErrMissing)
+		return nil, fmt.Errorf("the Iceberg catalog: %w (run scripts/servers)", ErrMissing)
 	}
 	ports, err := storetest.FreePorts(1)
 	if err != nil {

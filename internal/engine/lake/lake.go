@@ -36,6 +36,8 @@ type Snapshot struct {
 	Columns []Field
 	// PartitionBy names the columns whose value is the same in all rows of a newly written file.
 	PartitionBy []string
+	// Checksum is that of Delta's commit, or 0. A table that is restored from a backup uses its versions again.
+	Checksum uint64
 }
 
 // Field is a column, a member of a struct, the element of a list, or the key or value of a map.

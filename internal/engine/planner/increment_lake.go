@@ -1,11 +1,13 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/lake"
@@ -16,8 +18,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// snapshotPart is the part of a bookmark that has the workpb.LakeSnapshot up to which a table was read.
-const snapshotPart = "snapshot"
+// The parts of a bookmark that have the workpb.LakeSnapshot up to which a table was read, and its checksum.
+const snapshotPart, checksumPart = "snapshot", "checksum"
 
 // listAppended is listLake for an incremental job. It returns the files that were appended since the bookmark's version.
 func (p *planner) listAppended(ctx context.Context, l *source.Lake) (*snapshot, []*lake.File, error) {
@@ -28,8 +30,8 @@ func (p *planner) listAppended(ctx context.Context, l *source.Lake) (*snapshot, 
 	if err != nil {
 		return nil, nil, err
 	}
-	done := &workpb.LakeSnapshot{}
-	if err := p.bookmark.Read(ctx, snapshotPart, done); err != nil {
+	done, checksum := &workpb.LakeSnapshot{}, &wrapperspb.UInt64Value{}
+	if err := cmp.Or(p.bookmark.Read(ctx, snapshotPart, done), p.bookmark.Read(ctx, checksumPart, checksum)); err != nil {
 		return nil, nil, err
 	}
 	switch isFirst := done.GetFormat() == pb.Format_FORMAT_UNSPECIFIED; {
@@ -41,19 +43,44 @@ func (p *planner) listAppended(ctx context.Context, l *source.Lake) (*snapshot, 
 		s.pin.After = new(done.GetVersion())
 	}
 	files, err := l.Files(ctx, s.Snapshot, s.pin.After)
-	if failed, ok := errors.AsType[*processor.Failure](err); ok && s.pin.After != nil && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
-		return nil, nil, refusal(note.NotOnlyAppended.New("problem", failed.Error()))
+	if err == nil && s.pin.After != nil {
+		err = checkHistory(ctx, l, done.GetVersion(), checksum.GetValue())
+	}
+	if s.pin.After != nil && isFatal(err) {
+		return nil, nil, refusal(note.NotOnlyAppended.New("problem", err.Error()))
 	} else if err != nil {
 		return nil, nil, err
 	}
 	if next := (&workpb.LakeSnapshot{Format: l.Format, Id: s.ID, Version: s.Version}); !proto.Equal(next, done) {
 		p.bookmark.Replace(snapshotPart, next)
 	}
+	if s.Checksum != checksum.GetValue() {
+		p.bookmark.Replace(checksumPart, wrapperspb.UInt64(s.Checksum))
+	}
 	if len(files) == 0 {
 		return nil, nil, p.nothingNew(fmt.Sprintf("in %s up to version %d", l.Name, s.Version))
 	}
 	p.bookmark.Keep(snapshotPart, s.pin)
 	return s, files, nil
+}
+
+// checkHistory fails if a version is not the one that an earlier run has read. A version that is gone passes.
+func checkHistory(ctx context.Context, l *source.Lake, version int64, checksum uint64) error {
+	if checksum == 0 {
+		return nil
+	}
+	switch s, err := l.Snapshot(ctx, lake.At{Version: &version}); {
+	case err != nil && !isFatal(err):
+		return err
+	case err == nil && s.Checksum != 0 && s.Checksum != checksum:
+		return processor.Fatal("%s has another version %d than the last run has read, as after it was restored from a backup", l.Name, version)
+	}
+	return nil
+}
+
+func isFatal(err error) bool {
+	failed, ok := errors.AsType[*processor.Failure](err)
+	return ok && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL
 }
 
 // listAppendedAgain returns the files of the job's first plan.

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -193,6 +194,14 @@ func (s shop) incremental() {
 	s.copyUpTo("growing", 3)
 	s.millrace("run", "--incremental", totals, "-o", "totals/")
 	s.gives("10", "run", "FROM 'totals'")
+
+	// The table is restored from a backup, and reaches the bookmark's version in another way.
+	s.copyUpTo("restored", 1)
+	job := []string{"run", "--incremental", "--json", "FROM input", "restored", "-o", "of_restored/"}
+	s.millrace(job...)
+	s.check(os.Remove(s.path("restored/_delta_log/00000000000000000001.json")))
+	s.millrace("run", "SELECT 5::BIGINT AS id", "-o", "restored", "--append")
+	s.failsWith(note.NotOnlyAppended, job...)
 }
 
 // copyUpTo copies the Delta table orders as it was at a version.

@@ -52,6 +52,7 @@ func (t *Table) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error
 	}
 	return &lake.Snapshot{
 		ID: s.metadata.ID, Folder: t.folder, Version: s.version, Time: s.time, Columns: s.schema.fields, PartitionBy: s.schema.partitionBy,
+		Checksum: s.checksum,
 	}, nil
 }
 

@@ -30,8 +30,11 @@ func TableConflict(spec *pb.JobSpec, table pb.Format) (field, problem, remedy st
 	case files.GetExtension() != "":
 		return "sink.files.extension", "can't name the files of " + title, "name only the table"
 	case replaces && table == pb.Format_FORMAT_ICEBERG:
-		return "sink.files.if_exists", "can't replace rows of an Iceberg table, to which Millrace only appends",
-			"use --append, or write to a new table or a Delta table"
+		remedy = "use --append, or write to a new table or a Delta table"
+		if spec.GetIncremental() || spec.GetFollow() != nil { // such a job appends anyway
+			remedy = "to start over, drop the table or write to a new one"
+		}
+		return "sink.files.if_exists", "can't replace rows of an Iceberg table, to which Millrace only appends", remedy
 	}
 	return "", "", ""
 }

@@ -33,3 +33,13 @@ def test_read_iceberg() -> None:
     assert mill.read_iceberg(table).count() == mill.read_iceberg(newest).count() > 0
     with pytest.raises(mill.JobError, match="snapshot"):
         mill.read_iceberg(table, snapshot_id=1).count()
+
+
+def test_write_takes_format_and_mode(tmp_path: Path) -> None:
+    table, data = tmp_path / "table", mill.from_items([{"id": 1}])
+    data.write(table, format="delta")
+    data.write(table, mode="append")
+    assert DeltaTable(table).version() == 1
+    assert ids(mill.read(table)) == [1, 1]
+    with pytest.raises(mill.JobError, match="use read_delta"):
+        mill.read(table, version=0).count()  # type: ignore[call-arg]

@@ -142,6 +142,7 @@ func repeatsName(o *pb.ParquetOptions, path string) bool {
 
 // resolveFolder divides an output such as out/*.csv.gz into the folder and the extension. It also lets
 // --compression apply to any format, because the folder's files may decide which that is.
+// A folder such as orders.delta is a Delta table.
 func (f *Flags) resolveFolder(sink *pb.Sink) error {
 	files := sink.GetFiles()
 	if name := location.Base(files.GetFolder()); strings.Contains(name, "*") && !endsAsFolder(files.GetFolder()) {
@@ -149,6 +150,10 @@ func (f *Flags) resolveFolder(sink *pb.Sink) error {
 			return fmt.Errorf("the output %s can have a * only before an extension, as in 'out/*.csv.gz': for other names, use --output-name", files.GetFolder())
 		}
 		files.Folder, files.Extension = location.Dir(files.GetFolder()), name[1:]
+	}
+	isNamedDelta := strings.HasSuffix(location.Clean(files.GetFolder()), ".delta") && files.GetExtension() == "" && files.GetName() == ""
+	if isNamedDelta && sink.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && !location.IsCatalog(files.GetFolder()) {
+		sink.Format = pb.Format_FORMAT_DELTA
 	}
 	number, suitsText := jobspec.ParseEnum(pb.Compression(0).Descriptor(), jobspec.ShortName(sink.GetParquet().GetCompression()))
 	isNumbered := files != nil && files.GetName() == ""

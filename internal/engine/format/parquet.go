@@ -31,6 +31,10 @@ const (
 	rowGroupBytes = 32 << 20
 )
 
+// createdBy names the writer in a file's footer. Spark logs a stack trace, and ignores the statistics of text,
+// unless it has this form. A test keeps the number equal to the program's version.
+const createdBy = "millrace version 0.1.0"
+
 // largestRowGroup ends a row group before it has the rows that the job asks for. It is in bytes of memory.
 const largestRowGroup = 1 << 30
 
@@ -180,7 +184,7 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 	}
 	properties := []parquet.WriterProperty{
 		parquet.WithCompression(e.codec), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
-		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
+		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy(createdBy),
 		parquet.WithStoreDecimalAsInteger(true), // as DuckDB and Spark do; bytes take four times as long
 	}
 	out := &rowGroupFile{spareFiles.Get().(*bytes.Buffer), map[int]*metadata.EncodedStatistics{}}

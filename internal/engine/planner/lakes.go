@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -137,8 +139,20 @@ func (p *planner) readLake(ctx context.Context, l *source.Lake) error {
 	p.plan.Format, p.plan.Columns, p.plan.LakeSchema = read.Format, read.Columns, read.LakeSchema
 	p.sniffed = &source.Sniffed{Format: read.Format, Columns: read.Columns}
 	p.keepLakeFiles(read.Fragments)
-	p.source.Note(planDetail(fmt.Sprintf("%s is read at version %d", l.Name, s.Version)))
+	p.source.Note(planDetail(describeSnapshot(l.Name, s.Snapshot)))
 	return p.placeOutputs(read.Fragments)
+}
+
+// describeSnapshot says what a user needs to choose an older version, or a filter that skips files.
+func describeSnapshot(name string, s *lake.Snapshot) string {
+	text := fmt.Sprintf("%s is read at version %d", name, s.Version)
+	if !s.Time.IsZero() {
+		text += ", of " + s.Time.UTC().Format(time.RFC3339)
+	}
+	if len(s.PartitionBy) > 0 {
+		text += "; it is partitioned by " + strings.Join(s.PartitionBy, ", ")
+	}
+	return text
 }
 
 // keepLakeFiles sets the plan's fragments. A plan needs one, also for a table without rows.

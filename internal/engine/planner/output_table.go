@@ -51,7 +51,10 @@ func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) 
 		how = "partitioned by " + strings.Join(theirs, ", ")
 	}
 	if own := files.GetPartitionBy(); len(own) > 0 && !slices.EqualFunc(own, theirs, sqlname.Equal) {
-		return processor.Fatal("the table %s is %s: leave out --partition-by", files.GetFolder(), how)
+		return processor.Fatal("the table %s is %s: leave out --partition-by, or write a new table", files.GetFolder(), how)
+	}
+	if len(theirs) == 0 && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS {
+		return processor.Fatal("the table %s is not partitioned: use --overwrite to replace all of its rows, or write a new table with --partition-by", files.GetFolder())
 	}
 	p.copySpec()
 	p.spec.Sink.Files.PartitionBy = theirs

@@ -123,7 +123,7 @@ func LakeProblem(src *pb.Source, parquet []*workpb.Fragment, in *roots.Roots) er
 }
 
 func (l lakeFormat) problem(folder string) error {
-	advice := "name its folder alone, and choose rows with WHERE"
+	advice := "name its folder alone, and choose rows with WHERE; combine tables in the query, as with UNION ALL BY NAME"
 	if l.format == pb.Format_FORMAT_UNSPECIFIED {
 		advice = "export it to Parquet first, for example with Spark"
 	} else if location.IsURL(folder) && FormatCalled(folder) != pb.Format_FORMAT_UNSPECIFIED { // see lakeFormatIn

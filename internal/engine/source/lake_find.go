@@ -175,6 +175,10 @@ func parseTime(text, zone string) time.Time {
 // Snapshot is lake.Table.Snapshot.
 func (l *Lake) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error) {
 	s, err := l.table.Snapshot(ctx, at)
+	isDataFile := l.Format == pb.Format_FORMAT_DELTA && FormatCalled(l.Name) != pb.Format_FORMAT_UNSPECIFIED
+	if isDataFile && errors.Is(err, fs.ErrNotExist) {
+		return nil, Problemf("%s: is no Delta table; to write one, set the job's sink.format, not the job's source.format", l.Name)
+	}
 	return s, lakeError(err)
 }
 

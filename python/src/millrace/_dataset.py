@@ -46,14 +46,11 @@ def _total(name: str) -> Callable[..., Any]:
 
 def _writer_of(format: str) -> Callable[..., Run]:
     def method(self: Dataset, path: str | os.PathLike[str], *, mode: str = "error", **options: Any) -> Run:
-        if mode not in ("error", "append", "overwrite", "overwrite-partitions"):
-            raise ValueError(f"mode must be error, append, overwrite or overwrite-partitions, not {mode!r}")
-        if mode != "error":
-            options[mode.replace("-", "_")] = True
-        return self.write(path, output_format=format, **options)
+        return self.write(path, mode=mode, output_format=format, **options)
 
     method.__name__ = f"write_{format}"
-    method.__doc__ = f'Is `write` with `output_format="{format}"`. `mode` may be `"append"` or `"overwrite"`.'
+    modes = '`"append"`' if format == "iceberg" else '`"append"` or `"overwrite"`'
+    method.__doc__ = f'Is `write` with `output_format="{format}"`. `mode` may be {modes}.'
     return also(root_dir="path", write_mode="mode", partition_cols="partition_by", min_rows_per_file=None)(
         method
     )
@@ -99,16 +96,24 @@ class Dataset(Verbs):
         """The records that the latest finished job has set aside, with `max_bad`."""
         return self.run.bad if self.run else []
 
-    def write(self, output: str | os.PathLike[str], **options: Unpack[Options]) -> Run:
+    @also(format="output_format")
+    def write(
+        self, output: str | os.PathLike[str], *, mode: str = "error", **options: Unpack[Options]
+    ) -> Run:
         """Writes the records, and returns the job's statistics and bad records.
 
         Args:
             output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, a
                 Delta, Iceberg or PostgreSQL table, or a Kafka topic. A new folder gets Parquet files,
-                unless you set `output_format`, for example to `"delta"`.
+                unless you set `output_format`, for example to `"delta"`. Here, `format` means the same.
+            mode: For an output that exists: `"append"`, `"overwrite"` or `"overwrite-partitions"`.
             **options: The job's options. With `key`, the same line continues after a crash, and does
                 nothing after a success. With `incremental=True`, it reads only the input that is new.
         """
+        if mode not in ("error", "append", "overwrite", "overwrite-partitions"):
+            raise ValueError(f"mode must be error, append, overwrite or overwrite-partitions, not {mode!r}")
+        if mode != "error":
+            options[mode.replace("-", "_")] = True  # type: ignore[literal-required]
         path = os.path.expanduser(output).removeprefix("local://")  # as Ray Data spells a path
         if path in ("", "-"):
             raise ValueError("write needs a file or a folder: to get the records, iterate over them")

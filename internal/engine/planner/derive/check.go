@@ -130,6 +130,7 @@ func NoTable(name string) error {
 // alternatives say what to do in place of the table functions whose names begin with one of some prefixes.
 var alternatives = []struct{ prefixes, advice string }{
 	{"delta_ iceberg_", "only delta_scan and iceberg_scan read such a table, and millrace describe TABLE shows its version and columns"},
+	{"table_changes", "to read the rows that were appended since the last run, use --incremental"},
 	{"ducklake_", "export the table's current version as plain Parquet files, and write FROM 'folder'"},
 	{"postgres_ mysql_ sqlite_ odbc_ read_duckdb", "export the table as CSV or Parquet; a pipe works too, as in --table t=<(psql --csv -c 'TABLE t')"},
 	{"parquet_ sniff_csv", "millrace describe FILE shows a file's format, columns and types"},

@@ -67,7 +67,7 @@ func (s *source) statements() []span { return s.split(span{0, len(s.tokens)}, ";
 
 // loadsBuiltIn reports whether a statement installs or loads an extension that queries don't need here.
 func (s *source) loadsBuiltIn(statement span) bool {
-	builtIn := []string{"httpfs", "aws", "azure", "json", "parquet", "icu"}
+	builtIn := []string{"httpfs", "aws", "azure", "json", "parquet", "icu", "delta", "iceberg"}
 	return s.is(statement.from, "install", "load") && statement.to == statement.from+2 &&
 		slices.Contains(builtIn, sqlname.Fold(s.token(statement.from+1).text))
 }
@@ -103,14 +103,17 @@ var unsupported = func() map[string]string {
 	for words, advice := range map[string]string{
 		"explain":          " here: write EXPLAIN or EXPLAIN ANALYZE, without options, before a query on the command line; for other jobs, use --explain or --report FILE",
 		"set reset pragma": ": use --time-zone, --slots and --max-memory for the time zone, the threads and the memory; other settings are fixed",
-		"install load force": ": no extension can be added, and URLs, json, parquet and icu are built in, so remove the statement; " +
+		"install load force": ": no extension can be added, and URLs, json, parquet, icu, delta and iceberg are built in, so remove the statement; " +
 			"to run another DuckDB, use --command",
 		"attach detach use import export": ", because a job has no database: export its tables as Parquet, and write FROM 'table.parquet'; " +
+			"name a Delta table as FROM 'folder', and one in an Iceberg catalog as FROM 'iceberg://HOST/NAMESPACE/TABLE'; " +
 			"to write to PostgreSQL, use --output 'postgres://user@host/database?table=name'",
-		"insert update delete merge truncate alter drop comment": ", because a job changes no table: write a SELECT, " +
-			"and save its result with COPY (…) TO 'file' or --output",
-		"call": ": write SELECT * FROM the function",
-		"begin start commit end rollback abort checkpoint vacuum analyze prepare execute deallocate": ": remove the statement",
+		"insert update delete merge truncate alter drop comment": ", because a query changes no table: write a SELECT, " +
+			"and save its result with COPY (…) TO 'file' or --output; --append adds it to a table, and --overwrite replaces the table's rows",
+		"optimize vacuum": ": remove the statement; compact and vacuum a table with Spark or deltalake",
+		"restore":         ": to bring back a Delta table's version, run FROM 'orders' AT (VERSION => 3) with -o orders --overwrite",
+		"call":            ": write SELECT * FROM the function",
+		"begin start commit end rollback abort checkpoint analyze prepare execute deallocate": ": remove the statement",
 		"copy": " here: only the last stage can have it, and only on the command line; a client of the API sets the job's sink",
 	} {
 		for word := range strings.FieldsSeq(words) {

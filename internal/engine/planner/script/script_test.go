@@ -172,7 +172,7 @@ func TestRefusals(t *testing.T) {
 		".mode csv\nSELECT 1; SELECT 2":           "dot commands",
 		"SET VARIABLE a = 1; SELECT 1":            "CREATE MACRO",
 		"SET threads = 1; SELECT 1":               "SET is not supported: use --time-zone",
-		"install delta; SELECT 1":                 "INSTALL is not supported",
+		"install excel; SELECT 1":                 "INSTALL is not supported",
 		"EXPLAIN ANALYZE SELECT 1":                "--explain",
 		"CREATE OR REPLACE TABLE x AS FROM t":     "CREATE TABLE is not supported",
 		"CREATE SECRET (TYPE s3); FROM t":         "CREATE SECRET is not supported",

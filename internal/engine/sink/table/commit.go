@@ -166,7 +166,7 @@ func (t *Table) columnsOf(files []*workpb.OutputFile) ([]lake.Field, error) {
 		if columns == nil {
 			columns = own
 		} else if own != nil && !slices.EqualFunc(own, columns, sameField) {
-			return nil, processor.Fatal("the result's columns differ from batch to batch, and a table has one schema: declare the stage's columns")
+			return nil, processor.Fatal("the result's columns differ from batch to batch, and a table has one schema: declare the last stage's columns, as with --columns")
 		}
 	}
 	return columns, nil
@@ -187,7 +187,7 @@ func (t *Table) adding(ctx context.Context, columns []lake.Field, files []*workp
 	case t.planned.GetId() != "" && (c.Base == nil || c.Base.ID != t.planned.GetId()):
 		return nil, processor.Fatal("the table %s was removed or replaced while the job ran: run the job again", t.name)
 	case c.Base == nil && columns == nil:
-		return nil, processor.Fatal("the result has no rows, so the columns of the new table %s are unknown: declare the stage's columns", t.name)
+		return nil, processor.Fatal("the result has no rows, so the columns of the new table %s are unknown: declare the last stage's columns, as with --columns", t.name)
 	case c.Base != nil && columns != nil && !t.takes(c):
 		return nil, processor.Fatal("another writer has given the table %s other columns, partitions or another folder while the job ran: run the job again", t.name)
 	}

@@ -63,7 +63,8 @@ func (f *fitter) match(own *arrow.Schema) (err error) {
 		}
 	}
 	if name := newMember(fields, f.columns); name != "" {
-		return processor.Fatal("the table %s has no column %.100q: leave it out, rename it with AS, or first add it with the table's own tools", f.table.name, name)
+		return processor.Fatal("the table %s has no column %.100q, and a job never changes a table's columns: leave it out, rename it with AS, "+
+			"write a new table, or first add it with Spark, deltalake or pyiceberg", f.table.name, name)
 	}
 	fitted := make([]arrow.Field, len(f.columns))
 	for i, c := range f.columns {

@@ -158,7 +158,7 @@ func (e *parquetEncoder) drain(keep int) error {
 		if err != nil {
 			return err
 		}
-		if err := e.appendFile(file.Bytes(), file.statistics); err != nil {
+		if err := e.appendFile(file); err != nil {
 			return err
 		}
 		file.Reset()
@@ -171,6 +171,7 @@ func (e *parquetEncoder) drain(keep int) error {
 type rowGroupFile struct {
 	*bytes.Buffer
 	statistics map[int]*metadata.EncodedStatistics // that its footer lacks, by Parquet column
+	withEmpty  []int                               // the Parquet columns that may have the empty text
 }
 
 var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
@@ -187,7 +188,7 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy(createdBy),
 		parquet.WithStoreDecimalAsInteger(true), // as DuckDB and Spark do; bytes take four times as long
 	}
-	out := &rowGroupFile{spareFiles.Get().(*bytes.Buffer), map[int]*metadata.EncodedStatistics{}}
+	out := &rowGroupFile{Buffer: spareFiles.Get().(*bytes.Buffer), statistics: map[int]*metadata.EncodedStatistics{}}
 	columns, leaves := make([]*arrow.Chunked, e.schema.NumFields()), 0
 	for k, field := range e.schema.Fields() {
 		columns[k] = table.Column(k).Data()
@@ -200,7 +201,13 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 		} else if useDictionary && field.Type.ID() == arrow.STRING {
 			columns[k], useDictionary = withDictionary(columns[k])
 		}
-		leaves += len(e.leaves[k])
+		hasEmpty := slices.ContainsFunc(columns[k].Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, listsEmptyText) })
+		for _, leaf := range e.leaves[k] {
+			if hasEmpty && leaf.PhysicalType() == parquet.Types.ByteArray {
+				out.withEmpty = append(out.withEmpty, leaves)
+			}
+			leaves++
+		}
 		properties = append(properties, parquet.WithDictionaryFor(field.Name, useDictionary))
 		if isDouble || !hasOrder(field, columns[k]) {
 			for _, leaf := range e.leaves[k] {
@@ -256,19 +263,25 @@ func (e *parquetEncoder) annotateIntervals() {
 func setEnum[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
 
 // appendFile writes the row groups of a Parquet file, and adds them to the footer.
-func (e *parquetEncoder) appendFile(file []byte, statistics map[int]*metadata.EncodedStatistics) error {
+func (e *parquetEncoder) appendFile(from *rowGroupFile) error {
+	file := from.Bytes()
 	end := len(file) - 4 - len(parquetMagic) // of the footer; its size and the magic follow
 	start := end - int(binary.LittleEndian.Uint32(file[end:]))
 	footer, err := metadata.NewFileMetaData(file[start:end], nil)
 	if err != nil {
 		return err
 	}
-	for k, stats := range statistics {
+	for k, stats := range from.statistics {
 		if stats != nil && len(footer.RowGroups) > 0 {
 			footer.RowGroups[0].Columns[k].MetaData.Statistics = stats.ToThrift()
 		}
 	}
 	for _, group := range footer.RowGroups {
+		for _, k := range from.withEmpty {
+			if stats := group.Columns[k].MetaData.Statistics; stats != nil && stats.IsSetMinValue() {
+				stats.MinValue = []byte{}
+			}
+		}
 		group.Ordinal = nil // only encrypted files need it, and Rust's reader refuses a file in which only some have one
 	}
 	data := file[:start]

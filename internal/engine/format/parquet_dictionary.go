@@ -100,3 +100,12 @@ func dictionaryOr(plain *arrow.Chunked, indices, values arrow.Array) (*arrow.Chu
 	typ := &arrow.DictionaryType{IndexType: indices.DataType(), ValueType: values.DataType()}
 	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices, values)}), true
 }
+
+// listsEmptyText is hasEmptyText that also looks into a dictionary. Arrow's writer leaves the empty text out of the
+// minimum there, so readers would skip its rows.
+func listsEmptyText(col arrow.Array) bool {
+	if d, ok := col.(*array.Dictionary); ok {
+		col = d.Dictionary()
+	}
+	return hasEmptyText(col)
+}

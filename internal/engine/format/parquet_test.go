@@ -126,6 +126,26 @@ func TestParquetTextWithNulls(t *testing.T) {
 	}
 }
 
+func TestParquetMinimumIncludesTheEmptyText(t *testing.T) {
+	for _, distinct := range []int{2, dictionaryWords + 1} {
+		b := array.NewStringBuilder(memory.DefaultAllocator)
+		b.Append("")
+		for i := range distinct {
+			b.Append(fmt.Sprint(i))
+		}
+		column, out := b.NewArray(), new(bytes.Buffer)
+		schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: column.DataType()}}, nil)
+		asParquet(t, out, array.NewRecordBatch(schema, []arrow.Array{column}, int64(column.Len())), 5001, 0)
+		reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if stats := reader.MetaData().RowGroups[0].Columns[0].MetaData.Statistics; !stats.IsSetMinValue() || len(stats.MinValue) > 0 {
+			t.Errorf("%d other values: the statistics are %v", distinct, stats)
+		}
+	}
+}
+
 // A DOUBLE column keeps its values, and has the statistics that Arrow's writer finds for it in a struct.
 func TestParquetDoubles(t *testing.T) {
 	const rows = 80_000

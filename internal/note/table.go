@@ -94,7 +94,7 @@ var (
 		"$output is at commit $found, but its bookmark $bookmark is at $known, so one of them is a copy or a backup: use the output and the store "+
 			"of the last run, choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
 	TableEmptied = row("table_emptied", Error,
-		"$output was emptied or made again, so it lacks the rows of earlier runs: choose another $1, or run once with $2"+rebuilds,
+		"$output was emptied, set back or made again, so it lacks the rows of earlier runs: choose another $1, or run once with $2"+rebuilds,
 		otherOutput, rebuildOutput)
 	MarkerMissing = row("marker_missing", Error,
 		"the key \"$key\" stands for earlier runs, but $output lacks their marker: name their output, choose another $1 to read all input again, "+

@@ -101,6 +101,9 @@ type Committer interface {
 	CheckWritable(s *Snapshot) error
 	// Committed returns the last epoch that a writer has committed, or -1.
 	Committed(ctx context.Context, writer string) (int64, error)
+	// Undone reports whether the table was set back to before a writer's last commit, whose epoch it still has.
+	// It reports false if the log no longer shows that commit.
+	Undone(ctx context.Context, writer string) (bool, error)
 	// NewFolder returns the folder for the files of a table that doesn't exist yet. It creates no table.
 	NewFolder(ctx context.Context) (string, error)
 	// Commit makes a change exactly once, also beside other writers: it does nothing if the change IsSettled.

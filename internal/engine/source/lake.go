@@ -60,6 +60,11 @@ func CheckUnmanaged(ctx context.Context, in *roots.Roots, folder string) error {
 			folders = append(folders, foldersAbove(&workpb.Fragment{Path: filepath.Join(real, "file")}, seen)...)
 		}
 	}
+	for _, above := range folders { // a job may write into a table's hidden folders, but not into its log
+		if slices.ContainsFunc(managedFormats, func(l lakeFormat) bool { return l.log == location.Base(above) }) {
+			folders = append(folders, location.Dir(above))
+		}
+	}
 	n := len(managedFormats)
 	return Options{Threads: bucket.Requests}.each(ctx, len(folders)*n, func(i int) error { return managedFormats[i%n].refuseOutput(ctx, in, folders[i/n]) })
 }

@@ -40,7 +40,7 @@ func TestWriting(t *testing.T) {
 	u.check(err)
 	t.Cleanup(func() { u.check(catalog.Close()) })
 	for name, test := range map[string]func(*writer){
-		"others_read": othersReadWhatIsWritten, "refusals": refusedWritesChangeNothing, "retries": retriesLeaveEachRowOnce,
+		"others_read": othersReadWhatIsWritten, "refusals": refusedWritesChangeNothing, "retries": retriesLeaveEachRowOnce, "set_back": setBackTableIsRefused,
 		"race": eightJobsCommitAtOnce, "cluster": clusterWrites, "ssh": hostsWrite, "kafka": killedStreamContinues,
 	} {
 		t.Run(name+"/delta", func(t *testing.T) { test(&writer{user: newUser(t)}) })
@@ -118,6 +118,18 @@ func othersReadWhatIsWritten(w *writer) {
 	}
 	w.expect(w.table("parts"), want, "place = 'a/b é'", "place IS NULL", "day = '2026-01-02'")
 
+	// The statistics of Arrow's writer lack the empty text, and very long ones.
+	const texts = "SELECT ['', 'a', 'b'][range + 1] AS short, ['a', 'b', repeat('z', 5000)][range + 1] AS long FROM range(3)"
+	w.millrace(w.creating("texts", "--row-group-size", "2", texts)...)
+	w.expect(w.table("texts"), texts, "short = ''", "long > 'y'")
+
+	const required = `SELECT range AS id, IF(range = 1, NULL, {n: range, word: 'w', x: 0.5::DOUBLE}) AS s, IF(range = 2, NULL, [range, 7]) AS l,
+		MAP {'k': {n: range}} AS m FROM range(4)`
+	w.succeed(w.others("strict", w.table("required")))
+	w.millrace(w.into("required", required)...)
+	w.refused("allows no NULL", w.into("required", "--append", "SELECT 1 AS id, {n: 1} AS s")...)
+	w.expect(w.table("required"), required, "id = 1")
+
 	w.millrace(w.creating("empty", "SELECT 1 AS id WHERE false")...)
 	w.expect(w.table("empty"), "SELECT 1 AS id WHERE false")
 
@@ -154,6 +166,7 @@ func refusedWritesChangeNothing(w *writer) {
 	if w.isDelta() {
 		w.refused(notEmpty(note.DeltaNotEmpty, "t"), w.into("t", row)...)
 		w.refused("nullif()", w.into("t", "--append", "SELECT 1 AS id, '' AS k")...)
+		w.refused("is a Delta table", w.into("t/_delta_log", "--overwrite", row)...)
 		w.write("plain/a.csv", "a\n1\n")
 		w.refused("holds a.csv, but is no Delta table", w.creating("plain", "--overwrite", row)...)
 		w.refused("only through a REST catalog", "run", "-o", "new/", "--output-format", "iceberg", row)
@@ -193,10 +206,34 @@ func retriesLeaveEachRowOnce(w *writer) {
 	w.millrace(w.into("totals", "--incremental", sum, "in/")...)
 	w.expect("totals", "SELECT 10 AS total")
 
+	// Totals can't replace rows that another job has written again.
+	const groups = "SELECT id % 2 AS k, sum(id) AS total FROM input GROUP BY ALL"
+	w.millrace(w.creating("groups", "--incremental", "--partition-by", "k", groups, "in/")...)
+	w.millrace(w.into("groups", "--overwrite-partitions", "FROM 'groups' WHERE k = 0")...)
+	w.write("more/c.csv", "id\n5\n")
+	w.refused("compute all totals again", w.into("groups", "--incremental", groups, "in/", "more/")...)
+
 	w.millrace(w.creating("own", "FROM input", "in/")...)
 	w.millrace(w.into("own", "--overwrite", "SELECT id * 2 AS id FROM 'own'")...)
 	w.expect("own", "SELECT range * 2 AS id FROM range(1, 5)")
 	w.verify()
+}
+
+// The log keeps a writer's epoch when another program takes its rows away.
+func setBackTableIsRefused(w *writer) {
+	for _, name := range []string{"a", "b"} {
+		w.write("in/"+name+".csv", "id\n1\n")
+		w.millrace(w.creating("restored", "--incremental", "FROM input", "in/")...)
+	}
+	w.millrace(w.creating("emptied", "--incremental", "FROM input", "in/")...)
+	w.succeed(w.others("undo", w.table("restored"), w.table("emptied")))
+	for _, name := range []string{"restored", "emptied"} {
+		w.refused("lacks the rows of earlier runs", w.into(name, "--incremental", "FROM input", "in/")...)
+	}
+	if w.isDelta() {
+		w.millrace(w.into("restored", "--incremental", "--overwrite", "FROM input", "in/")...)
+		w.millrace(w.into("restored", "--incremental", "FROM input", "in/")...)
+	}
 }
 
 func clusterWrites(w *writer) {

@@ -276,3 +276,33 @@ func TestACheckpointKeepsEverything(t *testing.T) {
 		t.Errorf("the checkpoint has %d actions, and the time %v", len(got), s.time)
 	}
 }
+
+// The writer commits version 1, and a checkpoint may hide some of the later ones.
+func TestUndone(t *testing.T) {
+	restore := func(parameters string) string {
+		return `{"commitInfo":{"operation":"RESTORE","operationParameters":{` + parameters + `}}}`
+	}
+	for name, c := range map[string]struct {
+		later []string
+		want  bool
+	}{
+		"a delete":       {[]string{removed("a1")}, false},
+		"to before":      {[]string{restore(`"version":"0"`)}, true},
+		"to a time":      {[]string{restore(`"version":null,"timestamp":"2026-01-01"`)}, true},
+		"to the commit":  {[]string{added("a2"), restore(`"version":1`)}, false},
+		"back and forth": {[]string{restore(`"version":0`), restore(`"version":1`)}, false},
+		"to a restore":   {[]string{restore(`"version":0`), restore(`"version":1`), restore(`"version":2`)}, true},
+	} {
+		for _, others := range []int64{0, 2 * parallelReads} {
+			first := []string{created + described(`"delta.checkpointInterval":"20"`), `{"txn":{"appId":"job","version":0}}` + added("a1")}
+			table := Open(withCommits(append(first, c.later...)...), folder)
+			base, err := table.Snapshot(t.Context(), lake.At{})
+			for epoch := range others {
+				err = errors.Join(err, table.Commit(t.Context(), &lake.Change{Writer: "other", Epoch: epoch, Base: base}))
+			}
+			if got, failed := table.Undone(t.Context(), "job"); got != c.want || errors.Join(err, failed) != nil {
+				t.Errorf("%s, and %d commits: %t, %v", name, others, got, errors.Join(err, failed))
+			}
+		}
+	}
+}

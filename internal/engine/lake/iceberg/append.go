@@ -111,7 +111,7 @@ func summary(parent *snapshot, change *lake.Change) map[string]string {
 		added["records"] += f.Rows
 		added["files-size"] += f.Size
 	}
-	s := map[string]string{"operation": "append", "engine-name": "millrace"}
+	s := map[string]string{"operation": "append", "engine-name": "millrace", writerProperty: change.Writer}
 	for name, n := range added {
 		if n > 0 {
 			s["added-"+name] = strconv.FormatInt(n, 10)

@@ -22,6 +22,8 @@ const (
 	// epochProperty and a writer's name make the table property that holds its last epoch. A snapshot's
 	// summary would not do, because snapshots expire.
 	epochProperty = "millrace.epoch."
+	// writerProperty names a snapshot's writer in its summary.
+	writerProperty = "millrace.writer"
 	// maxRaces limits how often one commit may lose against other writers.
 	maxRaces = 200
 	// maxFailures limits how often one commit is sent in vain to a table that nobody else changes.
@@ -92,6 +94,33 @@ func (m *metadata) epochOf(writer string) (int64, error) {
 		return 0, damaged(m.path, fmt.Errorf("its property %s is not a number", epochProperty+writer))
 	}
 	return epoch, nil
+}
+
+// Undone implements lake.Committer. It looks for the writer's last snapshot among the ancestors of the current one.
+func (c *inCatalog) Undone(ctx context.Context, writer string) (bool, error) {
+	m, err := c.load(ctx)
+	if err != nil {
+		return false, err
+	}
+	var own *snapshot
+	for _, s := range m.byID {
+		if s.Summary[writerProperty] == writer && (own == nil || s.Sequence > own.Sequence) {
+			own = s
+		}
+	}
+	s := m.byID[m.Current]
+	for range m.Snapshots { // a damaged table may have a cycle
+		switch {
+		case own == nil || s == own:
+			return false, nil
+		case s == nil || s.Parent == nil || s.Sequence < own.Sequence:
+			return true, nil
+		}
+		if s = m.byID[*s.Parent]; s == nil { // it has expired
+			break
+		}
+	}
+	return false, nil
 }
 
 // NewFolder implements lake.Committer. The catalog chooses the folder, for a table that it only stages.

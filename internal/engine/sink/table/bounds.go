@@ -84,7 +84,8 @@ func extremes(stats metadata.TypedStatistics, typ string) (low, high any) {
 	case *metadata.Float64Statistics:
 		return s.Min(), s.Max()
 	case *metadata.ByteArrayStatistics:
-		if typ == "VARCHAR" && utf8.Valid(s.Min()) && utf8.Valid(s.Max()) {
+		// A footer lacks an extreme of more than 4 KiB, which then reads as empty.
+		if typ == "VARCHAR" && len(s.Max()) > 0 && utf8.Valid(s.Min()) && utf8.Valid(s.Max()) {
 			return string(s.Min()), string(s.Max())
 		}
 	case *metadata.FixedLenByteArrayStatistics:

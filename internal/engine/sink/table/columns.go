@@ -124,7 +124,7 @@ func arrowField(f lake.Field) arrow.Field {
 	for i, child := range f.Children {
 		children[i] = arrowField(child)
 	}
-	field := arrow.Field{Name: f.Name, Nullable: true}
+	field := arrow.Field{Name: f.Name}
 	switch {
 	case f.Type == "STRUCT":
 		field.Type = arrow.StructOf(children...)
@@ -137,6 +137,7 @@ func arrowField(f lake.Field) arrow.Field {
 	default:
 		field = format.SchemaOf([]*workpb.Column{{Name: f.Name, Type: f.Type}}).Field(0)
 	}
+	field.Nullable = !f.Required // some readers refuse an optional member for a required one
 	if f.ID != 0 {
 		keys, values := append(field.Metadata.Keys(), "PARQUET:field_id"), append(field.Metadata.Values(), strconv.Itoa(int(f.ID)))
 		field.Metadata = arrow.NewMetadata(keys, values)

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"path"
 	"slices"
 	"strconv"
 	"strings"
@@ -91,7 +92,7 @@ func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	failed := t.commit(ctx, r, list.GetFiles())
 	last, err := t.lastEpoch(ctx, r.Writer) // also after a failure, since another try may have succeeded
 	if err != nil {
-		return cmp.Or(failed, err)
+		return t.inDoubt(cmp.Or(failed, err), r)
 	}
 	outcome := r.outcome(last)
 	if outcome == open {
@@ -104,6 +105,18 @@ func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 		return bookmark.ErrMovedOn
 	}
 	return processor.Fatal("the job was given up before its commit to %s: run it again", t.name)
+}
+
+// inDoubt completes the error of a commit whose outcome can't be read. A bookmark's next job finds it out.
+func (t *Table) inDoubt(err error, r *record) error {
+	if t.draft() != nil || len(r.Files) == 0 {
+		return err
+	}
+	text := fmt.Sprintf("the table may have the job's rows: before you run it again, see whether the table reads the file %s", path.Base(r.Files[0].GetName()))
+	if failed, ok := errors.AsType[*processor.Failure](err); ok {
+		return processor.Fail(failed.Class, "%v; %s", err, text)
+	}
+	return fmt.Errorf("%w; %s", err, text)
 }
 
 // changesNothing reports whether a commit would only add an empty version to the table.
@@ -152,7 +165,7 @@ func (t *Table) commit(ctx context.Context, r *record, files []*workpb.OutputFil
 	if err := cmp.Or(t.checkEmpty(ctx, change.Base), t.chooseReplaced(ctx, change)); err != nil {
 		return err
 	}
-	if err := t.proposeMarker(ctx); err != nil {
+	if err := t.proposeMarker(ctx, change); err != nil {
 		return err
 	}
 	return t.log.Commit(ctx, change)

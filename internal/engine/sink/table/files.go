@@ -8,7 +8,9 @@ import (
 	"path"
 	"time"
 
+	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
+	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/millrace/millrace/internal/bucket"
@@ -45,6 +47,10 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 			} else if err != nil {
 				return err
 			}
+			if !t.isIceberg() && !isWrittenFor(footer, columns) { // Iceberg's columns keep their IDs when they change
+				return processor.Fatal("another writer has changed the columns of the table %s, so it can't take the rows that wait in %s: "+
+					"restore the columns, or start anew with --overwrite", t.name, file.GetName())
+			}
 			described[i] = &lake.File{
 				Path: location.Join(folder, file.GetName()), Size: file.GetBytes(), Rows: footer.GetNumRows(),
 				Values: valuesOf(file.GetName()), Bounds: boundsOf(footer, columns),
@@ -53,6 +59,30 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 		})
 	}
 	return described, calls.Wait()
+}
+
+// isWrittenFor reports whether a table's columns have all those of a file. A stream's last epoch may be older than
+// its plan.
+func isWrittenFor(footer *metadata.FileMetaData, columns []lake.Field) bool {
+	schema, err := pqarrow.FromParquet(footer.Schema, nil, footer.KeyValueMetadata())
+	return err == nil && isPartOf(arrow.Field{Type: arrow.StructOf(schema.Fields()...)}, lake.Field{Type: "STRUCT", Children: columns})
+}
+
+// isPartOf reports whether a file's field is a table's, which may have gained members.
+func isPartOf(own arrow.Field, theirs lake.Field) bool {
+	wanted := arrowField(theirs)
+	if len(theirs.Children) == 0 || own.Type.ID() != wanted.Type.ID() {
+		return format.FieldType(own) == format.FieldType(wanted)
+	}
+	for at, child := range format.ChildrenOf(own) {
+		if theirs.Type == "STRUCT" {
+			at = indexOf(theirs.Children, child.Name)
+		}
+		if at < 0 || !isPartOf(child, theirs.Children[at]) {
+			return false
+		}
+	}
+	return true
 }
 
 // readFooter returns a file's footer. The error matches fs.ErrNotExist if the file is not the one that was written.

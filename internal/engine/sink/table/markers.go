@@ -6,9 +6,11 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"io/fs"
 	"path"
 	"slices"
+	"strconv"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
@@ -22,7 +24,7 @@ import (
 )
 
 // markersFolder lies beside the data files. A bookmark's marker doesn't fit into an epoch, so each commit first
-// creates an empty file there that is named after its marker. The file counts while the log has the marker's stamp.
+// creates a file there that is named after its marker. The file counts while the log has the marker's stamp.
 const markersFolder = "_bookmarks"
 
 func markerName(m *workpb.BookmarkMarker) string {
@@ -49,20 +51,46 @@ func (t *Table) checkMarkerNames(r *record) error {
 	return nil
 }
 
-// proposeMarker creates the file of the job's marker, if the table still has the marker that the planner has found.
-func (t *Table) proposeMarker(ctx context.Context) error {
+// proposeMarker creates the file of the job's marker, if the table is still as the planner has found it.
+func (t *Table) proposeMarker(ctx context.Context, c *lake.Change) error {
 	d := t.draft()
 	if d == nil {
 		return nil
 	}
-	if markers, err := t.Markers(ctx); err != nil || !proto.Equal(markers.Of(d.GetName()), d.GetFound()) {
+	markers, err := t.Markers(ctx)
+	if wasEmptied := len(markers.Emptied) > 0 && !d.GetStartsOver(); err != nil || wasEmptied || !proto.Equal(markers.Of(d.GetName()), d.GetFound()) {
 		return cmp.Or(err, bookmark.ErrMovedOn)
 	}
-	err := lake.In(t.roots).Create(ctx, location.Join(t.dataPath(t.planned.GetFolder()), markerName(d.GetMarker())), nil)
+	files := 0
+	if d.GetFound() != nil && !d.GetStartsOver() {
+		if files, err = t.filesAt(ctx, c.Folder, d.GetFound()); err != nil {
+			return err
+		}
+	}
+	err = lake.In(t.roots).Create(ctx, t.markerPath(c.Folder, d.GetMarker()), fmt.Append(nil, files+len(c.Add)-len(c.Remove)))
 	if errors.Is(err, fs.ErrExist) {
 		return nil
 	}
 	return err
+}
+
+func (t *Table) markerPath(folder string, m *workpb.BookmarkMarker) string {
+	return location.Join(t.dataPath(folder), markerName(m))
+}
+
+// filesAt returns the number in a marker's file: the data files that its bookmark has added, and not replaced.
+func (t *Table) filesAt(ctx context.Context, folder string, m *workpb.BookmarkMarker) (int, error) {
+	text, err := t.read(ctx, t.markerPath(folder, m))
+	if errors.Is(err, fs.ErrNotExist) {
+		return 0, bookmark.ErrMovedOn
+	} else if err != nil {
+		return 0, err
+	}
+	files, err := strconv.Atoi(string(text))
+	if err != nil {
+		return 0, processor.Fatal("%s is damaged: remove it, and run once with --overwrite", t.markerPath(folder, m))
+	}
+	return files, nil
 }
 
 // listMarkers returns the markers that have a file, whether they count or not.
@@ -78,7 +106,7 @@ func (t *Table) listMarkers(ctx context.Context, folder string) (all []*workpb.B
 	return all, nil
 }
 
-// Markers implements sink.Marked.
+// Markers implements sink.Marked. Only the job's own bookmark can count as emptied.
 func (t *Table) Markers(ctx context.Context) (found sink.Markers, _ error) {
 	s, err := t.current(ctx)
 	if err != nil || s == nil {
@@ -88,17 +116,39 @@ func (t *Table) Markers(ctx context.Context) (found sink.Markers, _ error) {
 	if err != nil {
 		return found, err
 	}
+	own := bookmarkWriter(t.job.GetSpec().GetBookmark())
 	for _, m := range all {
-		last, err := t.lastEpoch(ctx, writerPrefix+bookmark.PrefixOf(m.GetId()))
+		writer := writerPrefix + bookmark.PrefixOf(m.GetId())
+		last, err := t.lastEpoch(ctx, writer)
 		if err != nil {
 			return found, err
+		} else if stampOf(last) != markerStamp(m) {
+			continue
 		}
-		if stampOf(last) == markerStamp(m) {
-			found.All = append(found.All, m)
+		if found.All = append(found.All, m); writer != own {
+			continue
+		}
+		if lacks, err := t.lacksRows(ctx, s, writer, m); err != nil {
+			return found, err
+		} else if lacks {
+			found.Emptied = append(found.Emptied, m.GetId())
 		}
 	}
 	if len(found.All) == 0 {
 		found.Unmarked, err = t.hasFiles(ctx, s)
 	}
 	return found, err
+}
+
+// lacksRows reports whether another program has emptied the table since a marker's commit, or has undone that
+// commit. The log keeps the writer's epoch in both cases.
+func (t *Table) lacksRows(ctx context.Context, s *lake.Snapshot, writer string, m *workpb.BookmarkMarker) (bool, error) {
+	if undone, err := t.log.Undone(ctx, writer); err != nil || undone {
+		return undone, err
+	}
+	if files, err := t.filesAt(ctx, s.Folder, m); err != nil || files == 0 {
+		return false, err
+	}
+	has, err := t.hasFiles(ctx, s)
+	return !has, err
 }

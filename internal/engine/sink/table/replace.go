@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"path"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/lake"
@@ -62,14 +61,25 @@ func (t *Table) split(ctx context.Context, s *lake.Snapshot, owners []string) (o
 	return own, others, nil
 }
 
-// earlierTotals returns the files with a bookmark's totals. Another program's file may hold a part of them.
+// earlierTotals returns the files with a bookmark's totals. It fails unless the table has them as they were written,
+// because other files may then hold a part of them.
 func (t *Table) earlierTotals(ctx context.Context, s *lake.Snapshot) ([]*lake.File, error) {
-	own, others, err := t.split(ctx, s, t.draft().GetReplacedTags())
-	if at := slices.IndexFunc(others, func(f *lake.File) bool { return !strings.HasSuffix(f.Path, sink.TableExtension) }); at >= 0 {
-		return nil, processor.Fatal("the new totals must replace the earlier ones, but another program has written %s in the table %s, "+
-			"as a compaction does: compute all totals again with --overwrite", path.Base(others[at].Path), t.name)
+	written, err := t.filesAt(ctx, t.planned.GetFolder(), t.draft().GetFound())
+	if err != nil {
+		return nil, err
+	}
+	own, err := t.unchanged(ctx, s, t.draft().GetReplacedTags())
+	if err == nil && len(own) != written {
+		err = processor.Fatal("the new totals must replace the earlier ones, but another writer has changed their files in the table %s, "+
+			"as a compaction does: compute all totals again with --overwrite", t.name)
 	}
 	return own, err
+}
+
+// unchanged returns the files of a snapshot that one of some owners has written, and that have all their rows.
+func (t *Table) unchanged(ctx context.Context, s *lake.Snapshot, owners []string) ([]*lake.File, error) {
+	own, _, err := t.split(ctx, s, owners)
+	return slices.DeleteFunc(own, func(f *lake.File) bool { return len(f.Deletes) > 0 }), err
 }
 
 // checkEarlierCommits refuses to plan a job whose rows the table has, although its coordinator doesn't know that.
@@ -100,8 +110,7 @@ func (t *Table) earlierFiles(ctx context.Context, s *lake.Snapshot) ([]*lake.Fil
 		return nil, processor.Fatal("this retry must replace the job's rows, because a step combines the records or unites their columns, "+
 			"but Millrace only appends to Iceberg tables: delete the job's rows from %s, and run it again", t.name)
 	}
-	own, _, err := t.split(ctx, s, owners)
-	own = slices.DeleteFunc(own, func(f *lake.File) bool { return len(f.Deletes) > 0 })
+	own, err := t.unchanged(ctx, s, owners)
 	if err == nil && int64(len(own)) != written {
 		err = t.stale(fmt.Sprintf("it has %d of the job's %d files unchanged", len(own), written))
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -57,8 +58,18 @@ type streamLog struct{ *Table }
 
 func (l streamLog) writer() string { return writerPrefix + "stream-" + sink.WriterOf(l.job) }
 
-// LastEpoch implements sink.TableLog.
-func (l streamLog) LastEpoch(ctx context.Context) (int64, error) { return l.lastEpoch(ctx, l.writer()) }
+// LastEpoch implements sink.TableLog. It refuses a table that was set back, because the stream's mark was not.
+func (l streamLog) LastEpoch(ctx context.Context) (int64, error) {
+	last, err := l.lastEpoch(ctx, l.writer())
+	if err != nil || last < 0 {
+		return last, err
+	}
+	if undone, err := l.log.Undone(ctx, l.writer()); err != nil || !undone {
+		return last, err
+	}
+	return 0, processor.Fatal("the table %s was set back to an older version, so it lacks rows that the stream has written: "+
+		"restore its latest version, or start a new stream with another --key and --append", l.name)
+}
 
 // AddEpoch implements sink.TableLog.
 func (l streamLog) AddEpoch(ctx context.Context, number int64, files []*workpb.OutputFile) error {

@@ -194,6 +194,20 @@ func TestDiscardRemovesOnlyFilesThatNoCommitNames(t *testing.T) {
 	})
 }
 
+// unreachable is a log that makes a commit, and then answers no more.
+type unreachable struct{ lake.Committer }
+
+func (unreachable) Committed(context.Context, string) (int64, error) { return 0, fs.ErrClosed }
+
+func TestACommitInDoubtSaysSo(t *testing.T) {
+	l := lab{t, t.TempDir()}
+	job := l.plan(l.job("job", 0))
+	to := tableOf(job)
+	l.check(to.open())
+	to.log = unreachable{to.log}
+	l.fails(to.Place(l.Context(), l.write(job, 1)), "may have the job's rows")
+}
+
 func TestAnOverwriteFailsAfterAnotherWritersCommit(t *testing.T) {
 	everywhere(t, func(l lab) {
 		l.run(l.job("first", 0), 1)
@@ -306,6 +320,39 @@ func TestAStreamLogsEachEpochOnce(t *testing.T) {
 		}
 		sinktest.LargeMarks(l.T, func() sink.Sink { return tableOf(job) })
 	})
+}
+
+func TestAStreamsLastEpochMustFitTheTable(t *testing.T) {
+	l := lab{t, t.TempDir()}
+	job := l.job("stream", 0)
+	job.Spec.Follow = &pb.Follow{}
+	dying := l.interrupt(l.plan(job), func(func() error) error { return fs.ErrClosed })
+	_, err := dying.Fence(l.Context())
+	l.check(err)
+	l.fails(dying.Commit(l.Context(), sinktest.Texts("a"), []byte("1")), "closed")
+	for _, other := range []*workpb.LakeField{{Name: "renamed", Type: "VARCHAR"}, {Name: "v", Type: "BIGINT"}} {
+		job.Plan.OutputTable.Columns = []*workpb.LakeField{other}
+		_, err = tableOf(job).Fence(l.Context())
+		l.fails(err, "has changed the columns")
+	}
+	job.Plan.OutputTable.Columns = []*workpb.LakeField{{Name: "v", Type: "VARCHAR"}, {Name: "added", Type: "BIGINT"}}
+	_, err = tableOf(job).Fence(l.Context())
+	l.check(err)
+	l.want(0, 1)
+}
+
+func TestAStreamIsRefusedAfterARestore(t *testing.T) {
+	l := lab{t, t.TempDir()}
+	l.run(l.job("first", 0), 1)
+	job := l.job("stream", appends)
+	job.Spec.Follow = &pb.Follow{}
+	s := tableOf(l.plan(job))
+	_, err := s.Fence(l.Context())
+	l.check(errors.Join(err, s.Commit(l.Context(), sinktest.Texts("a"), []byte("1"))))
+	restore := `{"commitInfo":{"operation":"RESTORE","operationParameters":{"version":0}}}`
+	l.check(os.WriteFile(filepath.Join(l.folder, "_delta_log", fmt.Sprintf("%020d.json", 2)), []byte(restore), 0o644))
+	_, err = tableOf(job).Fence(l.Context())
+	l.fails(err, "was set back")
 }
 
 func TestAStreamWithoutItsProgressIsRefused(t *testing.T) {

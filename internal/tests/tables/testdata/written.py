@@ -2,6 +2,8 @@
 
     written.py check [TABLE QUERY FILTERS]...   prints each reader whose rows differ from DuckDB's answer to the query
     written.py beside TABLE                     appends negative IDs and compacts, until its input ends
+    written.py strict TABLE                     creates a table with required fields, and a change data feed
+    written.py undo TABLE OTHER                 sets a table back to its first version, and empties the other
 
 FILTERS are conditions with ; between them. Each reader gets them too, so that it skips files by their statistics.
 If SPARK_JARS names a folder, Spark is one of the readers.
@@ -29,11 +31,13 @@ def delta(table):
     return DeltaTable(table)
 
 
-def iceberg(table):
+def iceberg(table, schema=None):
+    """Returns a table. With a schema, it creates the table."""
     from pyiceberg.catalog.rest import RestCatalog
 
-    host, namespace, name = table.split("/")[2:]
-    return RestCatalog("lake", uri=f"http://{host}").load_table((namespace, name))
+    host, *name = table.split("/")[2:]
+    catalog = RestCatalog("lake", uri=f"http://{host}")
+    return catalog.create_table(tuple(name), schema) if schema else catalog.load_table(tuple(name))
 
 
 @functools.cache
@@ -44,6 +48,8 @@ def extension(name):
 def by_deltalake(table, where):
     from deltalake import QueryBuilder
 
+    if "delta.enableChangeDataFeed" in delta(table).metadata().configuration:
+        delta(table).load_cdf(0).read_all()  # this reader is the strictest about the files' types
     return pa.table(QueryBuilder().register("t", delta(table)).execute(f"SELECT * FROM t WHERE {where}").read_all())
 
 
@@ -140,6 +146,31 @@ def beside(table):
         if written == 1:
             print("ready", flush=True)
     print(written)
+
+
+def strict(table):
+    from deltalake import DeltaTable
+
+    def required(name, typ=pa.int64()):
+        return pa.field(name, typ, nullable=False)
+
+    members = pa.struct([required("n"), required("word", pa.string()), required("x", pa.float64())])
+    values = required("value", pa.struct([required("n")]))
+    schema = pa.schema([required("id"), ("s", members), ("l", pa.list_(required("element"))), ("m", pa.map_(pa.string(), values))])
+    if table.startswith("iceberg:"):
+        iceberg(table, schema)
+    else:
+        DeltaTable.create(table, schema, configuration={"delta.enableChangeDataFeed": "true"})
+
+
+def undo(table, other):
+    if table.startswith("iceberg:"):
+        current = iceberg(table)
+        current.manage_snapshots().rollback_to_snapshot(current.history()[0].snapshot_id).commit()
+        iceberg(other).delete()
+    else:
+        delta(table).restore(0)
+        delta(other).delete()
 
 
 globals()[sys.argv[1]](*sys.argv[2:])

@@ -308,5 +308,8 @@ func (u *user) start(last string, args ...string) map[string]string {
 		key, value, _ := strings.Cut(lines.Text(), " ")
 		printed[key] = value
 	}
+	if printed[last] == "" {
+		u.Fatalf("%q has ended without printing its %s", args, last)
+	}
 	return printed
 }

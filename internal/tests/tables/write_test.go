@@ -33,6 +33,7 @@ var withKafka = flag.Bool("kafka", false, "also stream from Kafka, which waits f
 // make tables adds Kafka, and Spark as one more reader.
 func TestWriting(t *testing.T) {
 	u := newUser(t)
+	u.check(os.Mkdir(u.path("warehouse"), 0o700)) // a worker's data root must exist
 	catalog, err := testservers.Iceberg(u.path("warehouse"))
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skip(err)

@@ -157,7 +157,7 @@ func Plain(f arrow.Field) arrow.Field {
 func MayConvert(from, to arrow.Field) bool { return mayConvert(Plain(from), to) }
 
 // Convert converts values to exactly the type of a Plain field, or fails for one that would change. It matches the
-// members of structs by name, and drops those that the field lacks. The caller releases the result.
+// members of structs by name, and drops members that the field lacks. The caller releases the result.
 func Convert(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	from = Plain(from)
 	plain, err := Cast(context.Background(), col, from.Type)

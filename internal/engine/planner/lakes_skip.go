@@ -77,7 +77,7 @@ func (b *builder) lakesOfQuery() (readers []*planner) {
 	return readers
 }
 
-// filterPartitions returns the files whose partition values pass a condition, and those that lack a value. If the
+// filterPartitions returns the files whose partition values pass a condition, and the files that lack a value. If the
 // condition fails on a value, all are kept. DuckDB gets the values as JSON, because VALUES is slow for many rows.
 func (p *planner) filterPartitions(ctx context.Context, fragments []*workpb.Fragment, condition string, now int64) []*workpb.Fragment {
 	var columns []string

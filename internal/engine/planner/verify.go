@@ -233,7 +233,7 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 	return err
 }
 
-// VerifyFragment checks that a fragment's file, and those that list its deleted rows, are in the scope of its source.
+// VerifyFragment checks that a fragment's data file and its delete files are in the scope of its source.
 func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.Scope, sourceName string, deps Deps) error {
 	paths := []string{f.GetPath()}
 	for _, d := range f.GetLake().GetDeletes() {

@@ -168,7 +168,7 @@ func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits
 	if err := f.checkMarker(ctx); err != nil {
 		return nil, err
 	}
-	attempt += "-" + rand.Text()[:8] // a job that was started anew repeats its attempts' names, and Create replaces nothing
+	attempt += "-" + rand.Text()[:8] // a restarted job repeats its attempts' names, and Create replaces nothing
 	return f.begin(f.stager(ctx), worker, attempt, splits)
 }
 

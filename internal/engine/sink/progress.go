@@ -34,7 +34,7 @@ type progressFolder interface {
 	read(ctx context.Context, name string) (io.ReadCloser, error)
 	// checkNames fails if files can't have their names in the output folder.
 	checkNames(files []*workpb.OutputFile) error
-	// place durably moves or copies staged files into the output folder. It skips those that are gone.
+	// place durably moves or copies staged files into the output folder. It skips missing files.
 	place(ctx context.Context, files []*workpb.OutputFile) error
 	// remove deletes the files that exist.
 	remove(ctx context.Context, names []string) error
@@ -97,7 +97,7 @@ func (d diskProgress) place(_ context.Context, files []*workpb.OutputFile) error
 	return d.folder.moveOut(d.path(""), files)
 }
 
-// moveOut durably moves files from a folder to their names. It skips those that are gone.
+// moveOut durably moves files from a folder to their names. It skips missing files.
 func (f *Folder) moveOut(folder string, files []*workpb.OutputFile) error {
 	changed := map[string]bool{}
 	for _, file := range files {

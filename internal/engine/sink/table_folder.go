@@ -76,7 +76,7 @@ func IsPartOf(file, owner string) bool {
 }
 
 // dataName returns the final name of a staged file in a partition's folder. It has a part of the marker, because a
-// job that was started anew repeats its attempts' names.
+// restarted job repeats its attempts' names.
 func (f *layout) dataName(partition, aside string) string {
 	return filepath.Join(partition, fmt.Sprintf("part-%s.%.8s-%s%s", f.owner, f.marker, aside, TableExtension))
 }

@@ -40,7 +40,7 @@ type checkpoint struct {
 	parts   []string // names in the log's folder
 }
 
-// listing is what the log's folder holds from some version on.
+// listing has the files in the log's folder, from some version on.
 type listing struct {
 	last        int64               // the latest version, or -1
 	modified    map[int64]time.Time // of each commit

@@ -49,7 +49,7 @@ func (p *peer) call(t *testing.T, result any, function string, arguments ...any)
 	}
 }
 
-// reading is what the peer needs to read the rows of files.
+// reading is a request to the peer for the rows of some files.
 func reading(t *testing.T, s *lake.Snapshot, files []*lake.File) object {
 	deleted := map[string][]uint64{}
 	for _, file := range files {

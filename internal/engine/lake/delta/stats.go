@@ -25,7 +25,7 @@ const (
 )
 
 // readStats returns a file's number of rows, or -1, and its bounds. Statistics are optional, so it ignores
-// those that it can't read.
+// unreadable ones.
 func (s *schema) readStats(a *add) (rows int64, bounds map[string]lake.Bounds) {
 	text := cmp.Or(a.Stats, string(a.ParsedStats))
 	if !json.Valid([]byte(text)) {

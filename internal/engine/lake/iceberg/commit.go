@@ -26,7 +26,7 @@ const (
 	writerProperty = "millrace.writer"
 	// maxRaces limits how often one commit may lose against other writers.
 	maxRaces = 200
-	// maxFailures limits how often one commit is sent in vain to a table that nobody else changes.
+	// maxFailures limits the failed requests of one commit while no other writer changes the table.
 	maxFailures = 3
 	// longestPause limits the random pause between two attempts.
 	longestPause = time.Second
@@ -157,7 +157,7 @@ func (c *inCatalog) create(ctx context.Context, request object) (*metadata, erro
 }
 
 // loadOrCreate returns the table's metadata. A new table is empty at first. If the process dies before it has
-// appended, the next attempt finds the empty table, and goes on.
+// appended, the next attempt appends to the empty table.
 func (c *inCatalog) loadOrCreate(ctx context.Context, change *lake.Change) (*metadata, error) {
 	m, err := c.load(ctx)
 	if !errors.Is(err, fs.ErrNotExist) {

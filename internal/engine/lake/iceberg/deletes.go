@@ -21,7 +21,7 @@ const (
 // deleteIndex finds the delete files that apply to a data file.
 type deleteIndex struct {
 	*metadata
-	byPath      map[string][]deleteFile // those that name one data file, by its path in the manifests
+	byPath      map[string][]deleteFile // the delete files for a single data file, by its path in the manifests
 	byPartition map[string][]deleteFile // other positional deletes
 	equality    map[string]int64        // the highest sequence number of equality deletes, by partition
 	matches     atomic.Int64

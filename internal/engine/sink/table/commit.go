@@ -37,7 +37,7 @@ const (
 	maxRecordBytes = 1 << 30
 )
 
-// record is what Discard must know of a commit that has begun. It may have no plan.
+// record describes a commit that has begun. Discard reads it, because Discard may have no plan.
 type record struct {
 	claim
 	Files []*workpb.OutputFile

@@ -167,6 +167,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	var unread atomic.Pointer[processor.Failure]
 	ctx = source.WatchReads(ctx, &unread)
 	lease, job, err := r.complete(ctx, lease, job)
+	live.allowsBad = !jobspec.MaxBadOf(job.GetSpec()).None()
 	if err == nil && r.ReadsEdited {
 		lease, err = r.withEdits(ctx, lease, job)
 	}

@@ -48,7 +48,8 @@ type Live struct {
 	call   *pb.PythonCall // the failed call of bad[0]; nil if it had none
 	trace  string         // of that call
 
-	excused int64 // of nbad: see Lease.may_skip_runs
+	excused   int64 // of nbad: see Lease.may_skip_runs
+	allowsBad bool  // the job has --max-bad, though other batches may have used it up
 
 	streamAt time.Time // when stream was set
 
@@ -200,8 +201,15 @@ func (l *Live) tooManySkipped(limit uint64) error {
 func (l *Live) failure(limit uint64) error {
 	place, reason := format.Where(l.bad[0].GetFile(), l.bad[0].GetOffset()), l.bad[0].GetReason()
 	f := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
-	if limit > 0 {
-		cause := note.TooManyBad.New("records", fmt.Sprint(l.nbad, " are"), "allowed", fmt.Sprint("only ", limit, " more"))
+	if limit > 0 || l.allowsBad {
+		records, allowed := fmt.Sprint(l.nbad, " are"), fmt.Sprint("only ", limit, " more")
+		if l.nbad == 1 {
+			records = "1 is"
+		}
+		if limit == 0 {
+			allowed = "no more"
+		}
+		cause := note.TooManyBad.New("records", records, "allowed", allowed)
 		f = processor.Fatal("a bad record%s: %s; %s", place, reason, cause.GetText())
 		f.Detail.Notes = []*pb.Note{cause}
 	}

@@ -49,7 +49,7 @@ def check(seed):
             succeed(f"SELECT * REPLACE (id + {1000 * step} AS id) FROM input WHERE id < 1000", folder, "-o", folder, mode)
         else:
             peer.change(folder)
-    earlier = set()
+    earlier, is_stale = set(), False
     for version in range(deltalake.DeltaTable(folder).version() + 1):
         db.register("theirs", peer.rows_of(folder, version))
         table, result = f"{folder}?version={version}", f"result{seed}-{version}.parquet"
@@ -61,12 +61,14 @@ def check(seed):
 
         ids = set(texts("SELECT id FROM theirs"))
         increment = ["--incremental", "SELECT id FROM input", table, "-o", f"ids{seed}/", "--output-format", "parquet"]
-        if earlier - ids:
+        if is_stale := is_stale or bool(earlier - ids):
             assert "updated or deleted" in run(*increment).stderr, (seed, version)
+            if not ids:  # an overwrite that would only delete is refused, so the next version starts over
+                continue
             increment.append("--overwrite")
         succeed(*increment)
         assert not ids or texts(f"FROM 'ids{seed}/*.parquet'") == sorted(ids, key=str), (seed, version)
-        earlier = ids
+        earlier, is_stale = ids, False
 
 
 for seed in sys.argv[2:]:

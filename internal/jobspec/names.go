@@ -5,6 +5,8 @@ import (
 	"strings"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/internal/formats"
 )
 
 // join appends a field's name to a path.
@@ -51,6 +53,16 @@ func ShortNames(enum protoreflect.EnumDescriptor) []string {
 		if name := shortName(enum, enum.Values().Get(i).Number()); name != "" {
 			names = append(names, name)
 		}
+	}
+	return names
+}
+
+// Choices returns the short names of the values that a job may give an enum field.
+func Choices(field protoreflect.FieldDescriptor) []string {
+	names := ShortNames(field.Enum())
+	if field.ContainingMessage().Name() == "CommandOptions" && field.Enum().Name() == "Format" {
+		unpiped := formats.Names(func(r *formats.Row) bool { return !r.Piped })
+		return slices.DeleteFunc(names, func(name string) bool { return slices.Contains(unpiped, name) })
 	}
 	return names
 }

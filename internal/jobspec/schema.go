@@ -4,6 +4,7 @@ import (
 	_ "embed"
 	"encoding/json"
 	"math"
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -145,11 +146,11 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object 
 		}
 		return o
 	case isShell(field):
-		return object{"anyOf": []object{{"type": "boolean"}, s.enum(field.Enum())}}
+		return object{"anyOf": []object{{"type": "boolean"}, s.enum(field)}}
 	case field.Message() != nil:
 		return s.reference(field.Message())
 	case field.Enum() != nil:
-		return s.enum(field.Enum())
+		return s.enum(field)
 	}
 	switch field.Kind() {
 	case protoreflect.StringKind:
@@ -191,12 +192,13 @@ func (s *schema) reference(m protoreflect.MessageDescriptor) object {
 	return object{"$ref": "#/$defs/" + name}
 }
 
-// enum returns the schema of an enum, with a description of each value.
-func (s *schema) enum(enum protoreflect.EnumDescriptor) object {
+// enum returns the schema of an enum field, with a description of each value.
+func (s *schema) enum(field protoreflect.FieldDescriptor) object {
 	var values []object
+	enum, choices := field.Enum(), Choices(field)
 	for i := range enum.Values().Len() {
 		value := enum.Values().Get(i)
-		if short := shortName(enum, value.Number()); short != "" {
+		if short := shortName(enum, value.Number()); slices.Contains(choices, short) {
 			values = append(values, object{"const": short, "description": s.comments[string(value.FullName())]})
 		}
 	}

@@ -179,15 +179,14 @@ func (f *Flags) boolean(name, path, usage string) *jobFlag {
 }
 
 // enum adds a flag for an enum field. The flag accepts the short names of the enum's values, such as csv
-// for FORMAT_CSV. It rejects the excluded names.
-func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
-	enum := fieldAt(path).Enum()
-	names := slices.DeleteFunc(jobspec.ShortNames(enum), func(name string) bool { return slices.Contains(excluded, name) })
+// for FORMAT_CSV.
+func (f *Flags) enum(name, path, usage string) *jobFlag {
+	enum, names := fieldAt(path).Enum(), jobspec.Choices(fieldAt(path))
 	added := flag(f, name, path, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
 		number, ok := jobspec.ParseEnum(enum, s)
 		if (s == "avro" || s == "protobuf") && strings.HasSuffix(name, "format") {
 			return 0, errors.New("only a topic can have that format: leave the flag out, and add ?registry=URL to the topic's URL")
-		} else if !ok || slices.Contains(excluded, s) {
+		} else if !ok || slices.Contains(jobspec.ShortNames(enum), s) && !slices.Contains(names, s) {
 			return 0, fmt.Errorf("%q is not one of %s", s, strings.Join(names, ", "))
 		}
 		return number, nil

@@ -7,7 +7,6 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
@@ -183,9 +182,8 @@ func (f *Flags) AddSharing() {
 
 func (f *Flags) command() {
 	f.field("each-line", "stages[].command_options.each_line", "run the program once for each line or record, with its values for {}, {1} or {name}").inStages(mapperStages)
-	unpiped := formats.Names(func(r *formats.Row) bool { return !r.Piped })
-	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format", unpiped...).inStages(mapperStages)
-	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default: text, in which JSON and CSV are detected)", unpiped...).inStages(commandStages)
+	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format").inStages(mapperStages)
+	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default: text, in which JSON and CSV are detected)").inStages(commandStages)
 	f.field("tag", "stages[].command_options.tag", "put each run's values or file name before its output, as columns").inStages(mapperStages)
 	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseStatuses).inStages(commandStages)
 	flag(f, "shell", "stages[].command_options.shell", "bool", "run the command with /bin/sh, for pipes, redirection and variables; --shell=bash uses bash with pipefail", parseShell).inStages(commandStages)

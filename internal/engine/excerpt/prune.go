@@ -28,35 +28,15 @@ type bounds struct{ min, max []byte }
 
 // mayMatch reports whether a row of a group may pass a condition. When in doubt, it may.
 func (f *Footer) mayMatch(g *decodedGroup, c *workpb.Condition) bool {
-	switch c.GetOperator() {
-	case "AND":
-		return !slices.ContainsFunc(c.GetOperands(), func(c *workpb.Condition) bool { return !f.mayMatch(g, c) })
-	case "OR":
-		return slices.ContainsFunc(c.GetOperands(), func(c *workpb.Condition) bool { return f.mayMatch(g, c) })
-	}
-	at := slices.IndexFunc(f.leaves, func(l leaf) bool { return l.flat && sqlname.Equal(l.column, c.GetColumn().GetName()) })
-	if at < 0 {
-		return true
-	}
-	s := g.chunks[at].statistics
-	hasValues := s.nulls == nil || *s.nulls != g.rows
-	switch least, most := f.leaves[at].compare(s, c); c.GetOperator() {
-	case "IS NULL":
-		return s.nulls == nil || *s.nulls != 0
-	case "IS NOT NULL":
-		return hasValues
-	case "=":
-		return hasValues && least <= 0 && most >= 0
-	case "<":
-		return hasValues && least < 0
-	case "<=":
-		return hasValues && least <= 0
-	case ">":
-		return hasValues && most > 0
-	case ">=":
-		return hasValues && most >= 0
-	}
-	return true
+	return c.MayPass(func(test *workpb.Condition) workpb.Statistics {
+		at := slices.IndexFunc(f.leaves, func(l leaf) bool { return l.flat && sqlname.Equal(l.column, test.GetColumn().GetName()) })
+		if at < 0 {
+			return workpb.NoStatistics
+		}
+		s := g.chunks[at].statistics
+		least, most := f.leaves[at].compare(s, test)
+		return workpb.Statistics{Least: least, Most: most, HasNulls: s.nulls == nil || *s.nulls != 0, HasValues: s.nulls == nil || *s.nulls != g.rows}
+	})
 }
 
 // compare compares a chunk's least and greatest value with a condition's. It returns -1 and 1 if they are unknown.

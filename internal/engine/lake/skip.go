@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math"
 	"math/big"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -14,44 +13,21 @@ import (
 )
 
 // MayMatch reports whether a row of the file may pass a condition, by its values and bounds. When in doubt, it may.
-func (f *File) MayMatch(c *workpb.Condition) bool {
-	switch c.GetOperator() {
-	case "AND":
-		return !slices.ContainsFunc(c.GetOperands(), func(c *workpb.Condition) bool { return !f.MayMatch(c) })
-	case "OR":
-		return slices.ContainsFunc(c.GetOperands(), f.MayMatch)
-	}
-	b, known := f.Bounds[c.GetColumn().GetName()]
-	hasValues := b.Nulls < 0 || b.Nulls != f.Rows
-	if value, isConstant := f.Values[c.GetColumn().GetName()]; isConstant {
-		b, hasValues = Bounds{Min: value, Max: value}, value != nil
-		if !hasValues {
-			b.Nulls = -1
-		}
+func (f *File) MayMatch(c *workpb.Condition) bool { return c.MayPass(f.statistics) }
+
+func (f *File) statistics(test *workpb.Condition) workpb.Statistics {
+	b, known := f.Bounds[test.GetColumn().GetName()]
+	s := workpb.Statistics{HasNulls: b.Nulls != 0, HasValues: b.Nulls < 0 || b.Nulls != f.Rows}
+	if value, isConstant := f.Values[test.GetColumn().GetName()]; isConstant {
+		b, s.HasNulls, s.HasValues = Bounds{Min: value, Max: value}, value == nil, value != nil
 	} else if !known {
-		return true
+		return workpb.NoStatistics
 	}
-	least, most := compare(b.Min, c, -1), compare(b.Max, c, 1)
-	if typ := c.GetColumn().GetType(); c.GetOperator() != "=" && (typ == "FLOAT" || typ == "DOUBLE") {
-		most = 1 // bounds may omit NaN, which is the greatest number in SQL
+	s.Least, s.Most = compare(b.Min, test, -1), compare(b.Max, test, 1)
+	if typ := test.GetColumn().GetType(); test.GetOperator() != "=" && (typ == "FLOAT" || typ == "DOUBLE") {
+		s.Most = 1 // bounds may omit NaN, which is the greatest number in SQL
 	}
-	switch c.GetOperator() {
-	case "IS NULL":
-		return b.Nulls != 0
-	case "IS NOT NULL":
-		return hasValues
-	case "=":
-		return hasValues && least <= 0 && most >= 0
-	case "<":
-		return hasValues && least < 0
-	case "<=":
-		return hasValues && least <= 0
-	case ">":
-		return hasValues && most > 0
-	case ">=":
-		return hasValues && most >= 0
-	}
-	return true
+	return s
 }
 
 // compare compares a bound with a condition's value. If it can't, it returns unknown.

@@ -53,7 +53,7 @@ type routes struct{ namespaces, tables, table string }
 // after its host) and tls, which is true by default except on loopback. The address's password is sent as a bearer token.
 func InCatalog(storage lake.Storage, rules *network.Rules, tableURL string) (lake.Committer, error) {
 	to, err := url.Parse(tableURL)
-	if err != nil || to.Scheme != "iceberg" || to.Hostname() == "" || to.Fragment != "" {
+	if namesHost := err == nil && to.Scheme == "iceberg" && to.Hostname() != ""; !namesHost || to.Fragment != "" {
 		return nil, processor.Fatal("the URL of an Iceberg table is malformed: %s", urlForm)
 	}
 	c := &inCatalog{client: rules.Client(network.Iceberg, requestTimeout), name: "iceberg://" + to.Host + to.Path}

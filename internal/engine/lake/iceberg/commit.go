@@ -241,7 +241,8 @@ func (c *inCatalog) Commit(ctx context.Context, change *lake.Change) error {
 				failures++
 			}
 		}
-		if _, isFinal := errors.AsType[*processor.Failure](failure); isFinal && failures > 0 || failures == maxFailures || races == maxRaces {
+		isRefused := errors.As(failure, new(*processor.Failure)) && failures > 0
+		if isRefused || failures == maxFailures || races == maxRaces {
 			return failure
 		}
 		request, err := a.prepare(ctx, reader{m, c.storage})

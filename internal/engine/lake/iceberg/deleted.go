@@ -98,7 +98,8 @@ func lacksPath(group *file.RowGroupReader, column int, path string) bool {
 	}
 	statistics, _ := chunk.Statistics()
 	s, has := statistics.(*footer.ByteArrayStatistics)
-	return has && s.HasMinMax() && len(s.Max()) > 0 && (path < string(s.Min()) || path > string(s.Max()))
+	hasBounds := has && s.HasMinMax() && len(s.Max()) > 0
+	return hasBounds && (path < string(s.Min()) || path > string(s.Max()))
 }
 
 func addPositions(ctx context.Context, paths *file.ByteArrayColumnChunkReader, positions *file.Int64ColumnChunkReader, count int64, of string, rows *roaring64.Bitmap) error {

@@ -2087,7 +2087,10 @@ type PythonOptions struct {
 	// The function's result says whether a record stays.
 	Filter bool `protobuf:"varint,24,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Each call gets all records that have the same values in these columns.
-	GroupBy       []string `protobuf:"bytes,25,rep,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
+	GroupBy []string `protobuf:"bytes,25,rep,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
+	// Each record is a split of a source, and gets a batch of its own. The function also gets the declared
+	// columns that later stages use, and may yield tables.
+	Splits        bool `protobuf:"varint,560,opt,name=splits,proto3" json:"splits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2211,6 +2214,13 @@ func (x *PythonOptions) GetGroupBy() []string {
 		return x.GroupBy
 	}
 	return nil
+}
+
+func (x *PythonOptions) GetSplits() bool {
+	if x != nil {
+		return x.Splits
+	}
+	return false
 }
 
 // How to run a program.
@@ -3282,7 +3292,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageB\x04\xc8\xf3\x18\x02R\x06stages\x12\x1a\n" +
 	"\x05until\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\x05until\x12#\n" +
 	"\n" +
-	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\x88\x05\n" +
+	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\xa7\x05\n" +
 	"\rPythonOptions\x12\x1c\n" +
 	"\x06module\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x06module\x12&\n" +
 	"\vinterpreter\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\vinterpreter\x12\x1e\n" +
@@ -3297,7 +3307,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06inputs\x18\x16 \x03(\tB\x04\xc8\xf3\x18\x02R\x06inputs\x12\x1c\n" +
 	"\x06column\x18\x17 \x01(\tB\x04\xc8\xf3\x18\x02R\x06column\x12\x1c\n" +
 	"\x06filter\x18\x18 \x01(\bB\x04\xc8\xf3\x18\x02R\x06filter\x12$\n" +
-	"\bgroup_by\x18\x19 \x03(\tB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\agroupBy\x1a7\n" +
+	"\bgroup_by\x18\x19 \x03(\tB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\agroupBy\x12\x1d\n" +
+	"\x06splits\x18\xb0\x04 \x01(\bB\x04\xc8\xf3\x18\x02R\x06splits\x1a7\n" +
 	"\tArgsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a6\n" +

@@ -86,6 +86,7 @@
 //   - Can a table take totals by its key? Lasting in planner/bound/runs.go.
 //   - Does an iteration run another round? RoundEnd in planner/rounds.go.
 //   - Does a function get a stage of its own? prepareCalls in planner/calls.go.
+//   - Which columns is a function of splits asked for? unusedColumns in planner/unused.go.
 //   - What happens after a failed call? Pause and GiveUp in processor/calls.go.
 //   - Where does a program's {out} go? useOf in planner/out.go.
 //   - Which items does --skip-existing leave out? nameFiles in planner/output_names.go, Claim in sink/named.go.

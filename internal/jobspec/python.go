@@ -29,6 +29,8 @@ func (c *checker) pythonModes(at string, stage *pb.Stage) {
 	o, in := stage.GetPythonOptions(), at+".python_options."
 	filter, groups := presence{in + "filter", o.GetFilter()}, presence{in + "group_by", len(o.GetGroupBy()) > 0}
 	c.exclusive("give each its own stage", filter, presence{in + "column", o.GetColumn() != ""}, groups)
+	c.exclusive("a function of splits gets one split, and gives its records", presence{in + "splits", o.GetSplits()},
+		presence{in + "batches, inputs, column or filter", o.GetBatches() || len(o.GetInputs()) > 0 || KeepsRecords(o)})
 	c.exclusive("each call gets one whole group", groups, presence{in + "size", o.GetSize() > 0})
 	c.exclusive("a filter keeps the columns of its input", filter, presence{at + ".columns", stage.GetColumns() != ""})
 }

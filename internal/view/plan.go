@@ -131,7 +131,7 @@ func writeColumns(to io.Writer, columns []*workpb.Column) {
 // writeChainInput describes the input of a stage in a linear plan (see isChain). The text follows the
 // heading "stage N:". If the planner gave a reason for the stage, a second line shows that reason.
 func writeChainInput(to io.Writer, stage *workpb.StagePlan) {
-	input := "reads the source, " + cutLine(stage.GetCut())
+	input := "reads the source, " + cutLine(stage)
 	if stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
 		input = "collects all outputs of the previous stage in one batch"
 	}
@@ -208,7 +208,8 @@ func nameSuffix(name string) string {
 }
 
 // cutLine describes how a stage's input is split into batches.
-func cutLine(cut *workpb.Cut) string {
+func cutLine(stage *workpb.StagePlan) string {
+	cut := stage.GetCut()
 	if cut.GetSerial() {
 		return "continuously, on one worker"
 	}
@@ -224,6 +225,9 @@ func cutLine(cut *workpb.Cut) string {
 		line = "in batches of about " + Size(cut.GetSize())
 	default:
 		line = "in batches sized by measured speed"
+		if stage.GetCalls().GetOneCall() {
+			line = "in batches of one call"
+		}
 	}
 	if cut.GetWholeFiles() {
 		line += ", whole files"

@@ -2486,7 +2486,9 @@ type Calls struct {
 	// A worker's batches of this stage share one process and one slot.
 	Shared bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
 	// The steps apply their timeouts to each call, so it doesn't limit a batch.
-	Timed         bool `protobuf:"varint,7,opt,name=timed,proto3" json:"timed,omitempty"`
+	Timed bool `protobuf:"varint,7,opt,name=timed,proto3" json:"timed,omitempty"`
+	// Each batch has only one call, however quick the calls are.
+	OneCall       bool `protobuf:"varint,560,opt,name=one_call,json=oneCall,proto3" json:"one_call,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2559,6 +2561,13 @@ func (x *Calls) GetShared() bool {
 func (x *Calls) GetTimed() bool {
 	if x != nil {
 		return x.Timed
+	}
+	return false
+}
+
+func (x *Calls) GetOneCall() bool {
+	if x != nil {
+		return x.OneCall
 	}
 	return false
 }
@@ -5250,7 +5259,9 @@ type PythonStep struct {
 	// gets a str, as for a text file.
 	AfterProgram bool `protobuf:"varint,200,opt,name=after_program,json=afterProgram,proto3" json:"after_program,omitempty"`
 	// The planner has learned from Python that the function is async.
-	Async         bool `protobuf:"varint,210,opt,name=async,proto3" json:"async,omitempty"`
+	Async bool `protobuf:"varint,210,opt,name=async,proto3" json:"async,omitempty"`
+	// The declared columns that no later stage uses. A function of splits isn't asked for them, and they are NULL.
+	Unused        []string `protobuf:"bytes,560,rep,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5325,6 +5336,13 @@ func (x *PythonStep) GetAsync() bool {
 		return x.Async
 	}
 	return false
+}
+
+func (x *PythonStep) GetUnused() []string {
+	if x != nil {
+		return x.Unused
+	}
+	return nil
 }
 
 // UniteStep unites the undeclared columns of a Python function's batches, or of a program's runs, by name.
@@ -5964,14 +5982,15 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\vListedTable\x12-\n" +
 	"\x05table\x18\x01 \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x16\n" +
-	"\x06digest\x18\x03 \x01(\fR\x06digest\"\x9c\x01\n" +
+	"\x06digest\x18\x03 \x01(\fR\x06digest\"\xb8\x01\n" +
 	"\x05Calls\x12\x12\n" +
 	"\x04step\x18\x01 \x01(\rR\x04step\x12\x19\n" +
 	"\bmay_stop\x18\x02 \x01(\bR\amayStop\x12\x1c\n" +
 	"\tpositions\x18\x03 \x01(\x03R\tpositions\x12\x18\n" +
 	"\aretries\x18\x04 \x01(\rR\aretries\x12\x16\n" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x14\n" +
-	"\x05timed\x18\a \x01(\bR\x05timed\"f\n" +
+	"\x05timed\x18\a \x01(\bR\x05timed\x12\x1a\n" +
+	"\bone_call\x18\xb0\x04 \x01(\bR\aoneCall\"f\n" +
 	"\x04Runs\x12\x19\n" +
 	"\bof_items\x18\x01 \x01(\bR\aofItems\x12\x1a\n" +
 	"\bcombined\x18\x02 \x01(\bR\bcombined\x12'\n" +
@@ -6205,7 +6224,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"Y\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
-	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xe3\x01\n" +
+	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xfc\x01\n" +
 	"\n" +
 	"PythonStep\x12\x1a\n" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x124\n" +
@@ -6213,7 +6232,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\acolumns\x18\x03 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x12\n" +
 	"\x04json\x18\x04 \x01(\bR\x04json\x12$\n" +
 	"\rafter_program\x18\xc8\x01 \x01(\bR\fafterProgram\x12\x15\n" +
-	"\x05async\x18\xd2\x01 \x01(\bR\x05async\"\x85\x01\n" +
+	"\x05async\x18\xd2\x01 \x01(\bR\x05async\x12\x17\n" +
+	"\x06unused\x18\xb0\x04 \x03(\tR\x06unused\"\x85\x01\n" +
 	"\tUniteStep\x124\n" +
 	"\aprinted\x18\xdc\x01 \x01(\v2\x19.millrace.work.v1.PrintedR\aprinted\x12\x1f\n" +
 	"\vonly_schema\x18\x01 \x01(\bR\n" +

@@ -122,6 +122,9 @@ func (p *CallPace) target(s *Sizes) float64 {
 
 // wanted returns the size of the next batch: a whole number of calls, and at most some positions.
 func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
+	if p.Calls.GetOneCall() {
+		return plan.Position(p.call())
+	}
 	seconds := p.target(s)
 	if !p.handsBack { // the quickest batch's time may be the same for any number of records
 		seconds = max(seconds, fixedShare*p.quickest)

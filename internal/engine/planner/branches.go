@@ -114,6 +114,8 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	b.watchLaterTables(n.stage)
 	if n.bytes = b.sizeOf(in); b.isOneBatch() && n.merges() {
 		n.bytes = min(n.bytes/mergeShrinks, mergedBytes)
+	} else if n.stage.GetPythonOptions().GetSplits() {
+		n.bytes = max(n.bytes, splitsBytes)
 	}
 	return err
 }

@@ -33,6 +33,8 @@ type caller struct {
 	// numbered means that a record's position must be the number of records before it, however large the
 	// source is. Blank lines, comments and unreadable records count.
 	numbered bool
+	// oneCall is as in workpb.Calls.
+	oneCall bool
 }
 
 // prepareCalls makes the current stage ready for a step that calls the user's code. The flow must already
@@ -58,7 +60,7 @@ func (b *builder) prepareCalls(how caller) error {
 		divisible := direct && !b.isOneBatch()
 		calls = &workpb.Calls{
 			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: jobspec.CallRetries(jobspec.LimitsOf(b.spec, b.last.stage).Retries, how.program),
-			Shared: how.shared, Timed: true,
+			Shared: how.shared, Timed: true, OneCall: how.oneCall,
 		}
 		stage.Calls, b.numbered = calls, b.numbered || how.numbered && scansInput(stage)
 	}

@@ -204,12 +204,17 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	how := caller{records: jobspec.CallRecords(step.GetOptions()), shared: jobspec.SharesProcess(step), timed: true}
+	splits := step.GetOptions().GetSplits()
+	how.oneCall, how.numbered = splits, splits
 	if err := b.prepareCalls(how); err != nil {
 		return err
 	}
 	columns, err := b.declared(ctx, s)
 	if err != nil {
 		return err
+	}
+	if splits {
+		step.Unused = b.unusedColumns(ctx, columns)
 	}
 	out, batches := records(columns), s.GetPythonOptions().GetBatches()
 	out.raw, out.varies = len(columns) == 0, len(columns) == 0
@@ -218,7 +223,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if getsUsersBatches && !b.isOneBatch() {
 		b.reveal(boundsSeen)
 	}
-	writesTables := batches || jobspec.KeepsRecords(step.GetOptions())
+	writesTables := batches || splits || jobspec.KeepsRecords(step.GetOptions())
 	if jobspec.KeepsRecords(step.GetOptions()) {
 		if out, err = b.keptFlow(step.GetOptions(), columns); err != nil {
 			return err

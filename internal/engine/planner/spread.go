@@ -21,6 +21,9 @@ import (
 const (
 	// largeBytes is the estimated size from which a table is worth an exchange.
 	largeBytes = 32 << 20
+	// splitsBytes is the assumed size of the records that a function reads from splits. The list of the splits says
+	// nothing about it.
+	splitsBytes = 1 << 30
 	// repeatFactor is how many times larger than its broadcast tables a batch should be, since each
 	// batch builds their hash tables again.
 	repeatFactor = 10

@@ -17,8 +17,12 @@ import (
 
 // chain yields the stage that is being added, and each next one while that reads nothing else, and is its only reader.
 func (b *builder) chain() iter.Seq[*node] {
+	return b.chainAt(slices.Index(b.graph.stages, b.last), b.input)
+}
+
+// chainAt is chain from the stage with an index, which must read previous.
+func (b *builder) chainAt(at int, previous *node) iter.Seq[*node] {
 	return func(yield func(*node) bool) {
-		previous, at := b.input, slices.Index(b.graph.stages, b.last)
 		for i := at; at >= 0 && i < len(b.graph.stages); i++ {
 			n := b.graph.stages[i]
 			follows := previous.readers == 1 && slices.Equal(n.reads, []*node{previous}) && !n.byName
@@ -81,20 +85,7 @@ func (b *builder) findFlowing(ctx context.Context) bool {
 
 // blankUnused drops the values that the next queries neither read nor pass on.
 func (b *builder) blankUnused(ctx context.Context) {
-	var read []string
-	step := &workpb.BlankStep{}
-	for n := range b.chain() {
-		usage := derive.UsageOf(ctx, b.queries, n.stage.GetSql())
-		if usage == nil {
-			break
-		}
-		if read = append(read, usage.Names...); !usage.Passes {
-			step = &workpb.BlankStep{Names: read, Others: true}
-			break
-		}
-		step.Names = append(step.Names, slices.DeleteFunc(usage.Dropped, func(name string) bool { return slices.Contains(read, name) })...)
-	}
-	if step.GetOthers() || len(step.GetNames()) > 0 {
+	if step := b.unusedBy(ctx, b.chain()); step.GetOthers() || len(step.GetNames()) > 0 {
 		b.add(&workpb.Step{Processor: &workpb.Step_Blank{Blank: step}}, "", b.flow)
 	}
 }

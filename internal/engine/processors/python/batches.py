@@ -26,18 +26,7 @@ def read_table(source):
 
 
 class Tables(Results):
-    """Sends the results of a function of batches. Each pickle is an Arrow table, a list of names with
-    their columns, or a record."""
+    """Sends the results of a function of batches."""
 
     sequences = ()
-
-    def take(self, result):
-        for table in tables(result):
-            try:
-                self.pickler.dump(table)
-            except Exception as error:
-                raise unwritable(result, error) from None
-            if self.pickled.tell() >= PIECE:
-                self.flush()
-
-    add = take
+    take = add = Results.add_tables

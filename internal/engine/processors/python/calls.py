@@ -96,6 +96,16 @@ class Results:
         if self.pickled.tell() >= PIECE:
             self.flush()
 
+    def add_tables(self, result):
+        """Adds pickles that are each an Arrow table, a list of names with their columns, or a record."""
+        for table in tables(result):
+            try:
+                self.pickler.dump(table)
+            except Exception as error:
+                raise unwritable(result, error) from None
+            if self.pickled.tell() >= PIECE:
+                self.flush()
+
     def flush(self):
         """Sends the waiting results, and returns the bytes that were sent so far."""
         if self.pickler.reduced:
@@ -368,6 +378,8 @@ def load(settings, wait):
         function = functools.partial(function, **args)
     if settings["inputs"] or settings["column"]:
         function = adapted(function, settings)
+    elif settings["splits"]:
+        function = reader_of(function, module, settings["columns"])
     return (lambda table: function(convert(table))) if convert else function, asynchronous
 
 

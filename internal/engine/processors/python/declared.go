@@ -134,8 +134,8 @@ func (t *talk) noteUndeclared(key string) {
 	t.notes.once(t.attempt, note.UndeclaredKey, "function", t.name, "key", key)
 }
 
-// declaredTable converts the columns of a result to the declared ones. A missing column is NULL.
-func (t *talk) declaredTable(result []resultColumn, rows int) (_ arrow.RecordBatch, err error) {
+// declaredTable converts the columns of a result to the declared ones. A missing or unused column is NULL.
+func (t *talk) declaredTable(result []resultColumn, rows int, complete bool) (_ arrow.RecordBatch, err error) {
 	schema := t.declared.schema
 	matches := make([]resultColumn, schema.NumFields())
 	for _, c := range result {
@@ -146,16 +146,16 @@ func (t *talk) declaredTable(result []resultColumn, rows int) (_ arrow.RecordBat
 	columns := make([]arrow.Array, len(matches))
 	for at, c := range matches {
 		switch field := schema.Field(at); {
+		case slices.Contains(t.unused, field.Name), c.array == nil && c.values == nil && !complete:
+			columns[at] = array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, rows)
 		case c.array != nil && sameField(c.Field, field):
 			columns[at] = c.array
 		case c.array != nil:
 			columns[at], err = t.declaredColumn(at, valuesOf(c.Field, c.array))
 		case c.values != nil:
 			columns[at], err = t.declaredColumn(at, c.values)
-		case t.options.GetBatches():
-			err = fmt.Errorf("the table has the columns %s, but the stage declares the column %q", namesOf(result), field.Name)
 		default:
-			columns[at] = array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, rows)
+			err = fmt.Errorf("the table has the columns %s, but the stage declares the column %q", namesOf(result), field.Name)
 		}
 		if err != nil {
 			return nil, err

@@ -22,7 +22,7 @@ import (
 // verdict is the column with the results of a filter.
 var verdict = &workpb.Column{Name: "__keep", Type: "BOOLEAN"}
 
-// modeSettings appends the settings that modes.py reads.
+// modeSettings appends the settings that modes.py and splits.py read.
 func (f *function) modeSettings(s pickle) pickle {
 	column := f.options.GetColumn()
 	if f.options.GetFilter() {
@@ -31,6 +31,12 @@ func (f *function) modeSettings(s pickle) pickle {
 	s = append(s.text("column").text(column).text("filter").boolean(f.options.GetFilter()).text("inputs"), ']')
 	for _, name := range f.options.GetInputs() {
 		s = append(s.text(name), 'a')
+	}
+	s = append(s.text("splits").boolean(f.options.GetSplits()).text("columns"), ']')
+	for _, c := range f.columns {
+		if !slices.Contains(f.unused, c.GetName()) {
+			s = append(s.text(c.GetName()), 'a')
+		}
 	}
 	return s
 }

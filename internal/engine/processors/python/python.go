@@ -41,6 +41,8 @@ var (
 	batchesCode string
 	//go:embed modes.py
 	modesCode string
+	//go:embed splits.py
+	splitsCode string
 	//go:embed shared.py
 	sharedCode string
 )
@@ -53,6 +55,9 @@ func definitions(step *workpb.PythonStep) string {
 	}
 	if step.GetOptions().GetBatches() {
 		code += batchesCode
+	}
+	if step.GetOptions().GetSplits() {
+		code += splitsCode
 	}
 	if !jobspec.IsGenerated(step.GetFunction()) {
 		code += outline.Code
@@ -88,7 +93,7 @@ func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.B
 	}
 	path, name, _ := jobspec.SplitPython(step.GetFunction())
 	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
-	f.afterProgram = step.GetAfterProgram()
+	f.afterProgram, f.unused = step.GetAfterProgram(), step.GetUnused()
 	if f.options.GetFilter() {
 		f.columns = []*workpb.Column{verdict}
 	}
@@ -124,6 +129,7 @@ type function struct {
 	columns      []*workpb.Column // of the results, if the stage declares them
 	asJSON       bool             // undeclared results are written as JSON lines
 	afterProgram bool             // as in workpb.PythonStep
+	unused       []string         // as in workpb.PythonStep
 
 	pool       command.Pool
 	grace      time.Duration // timeoutGrace, except in tests

@@ -87,7 +87,7 @@ func (t *talk) writeResults(pickles []byte) error {
 		return t.writeRows(rows)
 	}
 	err := s.each(pickles, func(v *value) error {
-		if t.options.GetBatches() && v.kind != kindDict {
+		if (t.options.GetBatches() || t.options.GetSplits()) && v.kind != kindDict {
 			if s.halfPair {
 				return unwritable{errHalfPair}
 			}
@@ -141,7 +141,7 @@ func (t *talk) writeRows(rows []value) error {
 	if err != nil {
 		return err
 	}
-	table, err := t.table(columns, len(rows))
+	table, err := t.table(columns, len(rows), t.options.GetBatches())
 	switch {
 	case err == nil:
 		return t.out.WriteRecords(table)
@@ -212,7 +212,7 @@ func (t *talk) writeTable(v *value) error {
 		return nil
 	}
 	t.noteNumpyLosses(columns)
-	table, err := t.table(columns, rows.value)
+	table, err := t.table(columns, rows.value, true)
 	if err != nil {
 		return processor.Fatal("in a result of %s: %v", t.called, err)
 	}
@@ -330,10 +330,10 @@ func countValues(data arrow.ArrayData) (n int) {
 	return max(n, data.Len())
 }
 
-// table converts the columns of a result.
-func (t *talk) table(result []resultColumn, rows int) (_ arrow.RecordBatch, err error) {
+// table converts the columns of a result. Complete means that it must have each declared column that is used.
+func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.RecordBatch, err error) {
 	if t.declared != nil {
-		return t.declaredTable(result, rows)
+		return t.declaredTable(result, rows, complete)
 	}
 	fields, columns := make([]arrow.Field, len(result)), make([]arrow.Array, len(result))
 	for i, c := range result {

@@ -1,0 +1,53 @@
+# The arguments and results of a function that reads splits.
+
+
+def reader_of(function, module, columns):
+    """Returns a function of a record. A module's __millrace_read__ makes the call in its place."""
+    call = vars(module).get("__millrace_read__") or (lambda read, *arguments: read(*arguments))
+
+    def read(split):
+        result = call(function, split, list(columns) or None)
+        return iter([result]) if type(result) in (dict, str) else result  # call_each would take it for a record
+
+    return read
+
+
+class SplitResults(Results):
+    """Sends records and tables, as they come. A dict is a table if all its values are lists or arrays."""
+
+    sequences = ()
+    dicts_are_tables = None  # in this request, once it has given a dict
+    add_record = Results.add
+
+    def take(self, result):
+        if type(result) is dict or isinstance(result, Mapping):
+            self.take_dict(result)
+        elif is_record(result) or is_number(result):
+            self.take_record(result)
+        elif hasattr(type(result), "columns"):
+            self.add_tables(result)
+        elif isinstance(result, list):
+            for part in result:
+                (self.take_record if is_record(part) else self.take)(part)
+        elif hasattr(result, "__next__") or hasattr(result, "read_next_batch"):
+            for part in result:
+                self.take(part)
+        elif result is not None:
+            raise Refused("it gave a value of type %s; yield Arrow batches, DataFrames, or records such as "
+                          "dict(zip(names, row)): %s" % (type_name(result), shown(result)))
+
+    add = take
+
+    def take_record(self, record):
+        self.add_record({"line": record} if isinstance(record, str) else record)
+
+    def take_dict(self, result):
+        is_table = bool(result) and not any(map(is_single, result.values()))
+        if self.dicts_are_tables == (not is_table):
+            raise Refused("it gave a dict with only lists, which is a table, and one with single values, which is a "
+                          "record; put each record into a list, as in yield [record]: %s" % shown(result))
+        self.dicts_are_tables = is_table
+        (self.add_tables if is_table else self.add_record)(result)
+
+
+Results = SplitResults  # for Serial and Shared

@@ -8,7 +8,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos sequences routines attacks tpc rounds buckets tables pools streams alerts large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
+.PHONY: help build release image test long race sim combos sequences routines attacks tpc rounds buckets tables inputs pools streams alerts large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -70,6 +70,9 @@ tables: ## Test Delta and Iceberg tables with Spark as a reader, a killed stream
 	servers=$$(scripts/servers spark | tail -1) && SPARK_JARS=$$servers/spark SPARK_PYTHON=$$servers/spark-python/bin/python \
 		LONG_TESTS=1 go test ./internal/tests/tables -kafka -every-table -parallel 2 -timeout 0
 	LONG_TESTS=1 go test ./internal/engine/lake/delta -histories=30 -timeout 0
+
+inputs: ## Test sources at full size: a split of 5 GB.
+	SPLIT_TESTS=full scripts/python check tests/test_splits.py -k memory -rP
 
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
 	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./cmd/millrace

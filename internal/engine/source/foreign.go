@@ -28,7 +28,8 @@ type foreignFormat struct {
 const (
 	convertAdvice = "convert it to Parquet, CSV or JSON first"
 	unpackAdvice  = "unpack it first"
-	excelAdvice   = "save the sheet as CSV first"
+	recipeAdvice  = "use the recipe for Python in docs/guides/sources.md"
+	excelAdvice   = "save the sheet as CSV first, or " + recipeAdvice + "#excel"
 	programAdvice = "--format files makes the whole file one record, and --command can give it to a program"
 )
 
@@ -37,7 +38,8 @@ var foreignFormats = []foreignFormat{
 	{name: "an Avro file", extensions: ".avro", marks: []string{"Obj\x01"}, advice: convertAdvice},
 	{name: "an ORC file", extensions: ".orc", marks: []string{"ORC"}, advice: convertAdvice},
 	{name: "a SQLite database", extensions: ".sqlite .sqlite3 .db", marks: []string{"SQLite format 3\x00"},
-		advice: "export a table, as in sqlite3 -csv -header FILE 'SELECT * FROM t' | millrace run … -"},
+		advice: "export a table, as in sqlite3 -csv -header FILE 'SELECT * FROM t' | millrace run … -, or " + recipeAdvice + "#sqlite-and-mysql"},
+	{name: "a WARC file", extensions: ".warc", marks: []string{"WARC/1.0\r\n", "WARC/1.1\r\n", "WARC/0.17\r\n", "WARC/0.18\r\n"}, advice: recipeAdvice + "#warc"},
 	{name: "a DuckDB database", extensions: ".duckdb .ddb", marks: []string{"DUCK"}, offset: 8,
 		advice: `export a table, as in duckdb FILE "COPY t TO 't.parquet'"`},
 	{name: "an Excel workbook or another Office file", extensions: ".xlsx .xlsm .xlsb .ods .docx .pptx", marks: []string{"PK\x03\x04"},

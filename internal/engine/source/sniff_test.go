@@ -83,6 +83,7 @@ func TestForeignFilesAreNamed(t *testing.T) {
 		"Obj\x01\x04\x16avro.schema":              "Avro",
 		"ORC\x0a\x06\x12\x04":                     "ORC",
 		"SQLite format 3\x00":                     "SQLite",
+		"WARC/1.0\r\nWARC-Type: warcinfo\r\n":     "WARC",
 		"\x01\x02\x03\x04\x05\x06\x07\x08DUCK@":   "DuckDB",
 		"\xfd7zXZ\x00":                            "xz -dc ",
 		"\x89HDF\r\n\x1a\n":                       "HDF5",

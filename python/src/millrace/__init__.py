@@ -46,6 +46,7 @@ __all__ = [
     "read_images",
     "read_json",
     "read_parquet",
+    "read_splits",
     "read_text",
     "sql",
     "ssh",
@@ -67,6 +68,7 @@ read_iceberg = scan_iceberg = _local.read_iceberg
 read_text = _local.read_text
 read_binary_files = _local.read_binary_files
 read_images = _local.read_images
+read_splits = _local.read_splits
 sql = _local.sql
 TaskPoolStrategy = ActorPoolStrategy
 

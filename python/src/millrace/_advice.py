@@ -11,6 +11,9 @@ from ._options import Options
 
 PACKAGE = {
     "col|lit|udf|func": 'an expression is SQL or a function, as in with_column("y", "2 * x")',
+    "read_(excel|sqlite|mysql|warc|datasource|source)|Data[sS]ource|from_generator": (
+        "use read_splits(splits, read); docs/guides/sources.md has recipes"
+    ),
     "starmap": "use map(lambda pair: function(*pair), pairs)",
     ".*Pool.*|imap.*|submit|delayed|remote": "use map(function, items, concurrency=N), which needs no pool",
     "init|shutdown|close|LocalCluster": "map, read and sql start and stop their own processes",

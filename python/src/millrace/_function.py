@@ -127,13 +127,13 @@ class Function:
         """
         function, args, kwargs = self._call
 
-        def start(*items: Any) -> Any:
+        def start(*items: Any, **named: Any) -> Any:
             if _loader.is_stateful(function):
-                return function(*args, **kwargs)(*items)
-            return function(*items, *args, **kwargs)
+                return function(*args, **kwargs)(*items, **named)
+            return function(*items, *args, **named, **kwargs)
 
-        def call(*items: Any) -> Any:
-            result = _loader.awaiting(start)(*items) if self.asynchronous else start(*items)
+        def call(*items: Any, **named: Any) -> Any:
+            result = (_loader.awaiting(start) if self.asynchronous else start)(*items, **named)
             if inspect.isawaitable(result):
                 return _wait(result)
             return list(map(deepcopy, result)) if inspect.isgenerator(result) else result

@@ -116,15 +116,15 @@ def factory(cls: Any, args: Any, kwargs: Any) -> type:
 def bind(function: Callable[..., Any], args: Any, kwargs: Any) -> Callable[[Any], Any]:
     """Returns a function of the engine's arguments alone. It is never a class."""
     if args or kwargs or isinstance(function, type):
-        return lambda *item: function(*item, *args, **kwargs)
+        return lambda *item, **named: function(*item, *args, **named, **kwargs)
     return function
 
 
 def awaiting(function: Callable[..., Any]) -> Callable[[Any], Any]:
     """Returns a function that the engine recognizes as asynchronous, also for a `functools.partial`."""
 
-    async def call(*item: Any) -> Any:
-        result = function(*item)
+    async def call(*item: Any, **named: Any) -> Any:
+        result = function(*item, **named)
         return await result if hasattr(result, "__await__") else result
 
     return call

@@ -29,7 +29,7 @@ _RANGE_CHUNK = 4096  # numbers that are formatted at once
 _CHECK_CHARACTERS = 64 << 20  # of items, between two looks at the free space
 _READS_ALL = "map reads all items before it starts: limit endless ones with itertools.islice"
 _PICKLED_SET = re.compile(rb"[\x8f\x91]\x94")  # EMPTY_SET or FROZENSET, and then MEMOIZE
-_LONG_LINE = 1 << 20  # characters from which the job sets its own limit on records
+LONG_LINE = 1 << 20  # characters from which the job sets its own limit on records
 
 
 class Results(Iterator[T]):
@@ -125,7 +125,7 @@ def _decode(lines: Iterable[bytes], trusted: bool, shared: Sequence[object]) -> 
             yield loads(value, trusted, shared) if type(value) is bytes else value
 
 
-class _ItemWriter(_codec.Codec):
+class ItemWriter(_codec.Codec):
     """Writes items, and collects the caller's own classes and functions among them.
 
     Equal items must give the same file in each run, so that a key can continue their job.
@@ -143,6 +143,13 @@ class _ItemWriter(_codec.Codec):
             return type(value), sorted(value)
         return super().persistent_id(value)
 
+    def line_at(self, index: int, item: object) -> str:
+        """Is `line` with an error that names the item's place."""
+        try:
+            return self.line(item)
+        except Exception as error:
+            raise TypeError(f"the item at index {index} can't be pickled: {error}") from error
+
     def write(self, items: Iterable[object], path: Path, quiet: bool) -> int:
         """Writes a line for each item, and returns the length of the longest; 0 for a range."""
         longest = unchecked = 0
@@ -153,10 +160,7 @@ class _ItemWriter(_codec.Codec):
                     file.write("%d\n" * len(numbers) % numbers)
                 return longest
             for index, item in enumerate(items):
-                try:
-                    line = self.line(item)
-                except Exception as error:
-                    raise TypeError(f"the item at index {index} can't be pickled: {error}") from error
+                line = self.line_at(index, item)
                 unchecked += file.write(line + "\n")
                 if unchecked > _CHECK_CHARACTERS and not isinstance(items, Sized):
                     if file.tell() > shutil.disk_usage(path).free:
@@ -189,11 +193,15 @@ def _restore(function: Function, items: bytes | mmap, letter: dict[str, Any]) ->
     return _codec.Codec(function.shared).item(line), function.local()
 
 
+def codec_text() -> str:
+    """Returns the lines that give a stage's module the globals of `_codec`, in a dict of that name."""
+    return f"\nexec({Path(_codec.__file__).read_text(encoding='utf-8')!r}, _codec := {{}})\n"
+
+
 def _stage(function: Function, job: Job, threads: bool) -> dict[str, Any]:
     stage = function.stage(job)
     options = stage["python_options"]
-    text = Path(_codec.__file__).read_text(encoding="utf-8")
-    options["module"] += f"\nexec({text!r}, _codec := {{}})\n__millrace_codec__ = _codec['Codec'](shared)\n"
+    options["module"] += codec_text() + "__millrace_codec__ = _codec['Codec'](shared)\n"
     if threads:
         options["threads"] = True
     return {**stage, "columns": "line VARCHAR"}
@@ -220,9 +228,9 @@ def start(
     try:
         path = job.folder / "items"
         given = {**target.options, **options}
-        writer = _ItemWriter()
+        writer = ItemWriter()
         source: dict[str, Any] = {"files": [str(path)], "format": "lines"}
-        if (longest := writer.write(items, path, bool(given.get("quiet")))) > _LONG_LINE:
+        if (longest := writer.write(items, path, bool(given.get("quiet")))) > LONG_LINE:
             source["max_record_bytes"] = min(4 * longest, 1 << 30)  # a character has up to 4 bytes
         function = Function(call, args, kwargs, shared=writer.shared)
         spec = {"source": source, "stages": [_stage(function, job, threads)]}

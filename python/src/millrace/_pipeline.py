@@ -105,6 +105,7 @@ class Pipeline:
     # For a table that turns out to have no columns: the start of its query, and what replaces that.
     if_empty: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     is_one_block: bool = False  # after repartition(1)
+    records: tuple[str, ...] = ()  # lines of input that are part of the job, in place of sources
 
     @property
     def has_calls(self) -> bool:
@@ -197,6 +198,8 @@ class Pipeline:
             spec: dict[str, Any] = _given({"stages": stages, "sink": sink})
             if self.sources:
                 spec["source"] = {"files": [_path(s, job.folder / "input.arrows") for s in self.sources]}
+            elif self.records:
+                spec["source"] = {"records": self.records}
             for i, (name, table) in enumerate(tables.items()):
                 if isinstance(table, Pipeline):
                     if "format" in table.options:

@@ -193,6 +193,40 @@ class Readers:
 
         return self.read(source, format="files", **options).map(decode, retries=0)
 
+    def read_splits(
+        self,
+        splits: Iterable[Any],
+        read: Callable[..., Any],
+        *,
+        columns: Names | Mapping[str, str] | None = None,
+        **options: Any,
+    ) -> Dataset:
+        """Returns the records of a source of your own. Workers call `read` for each split, on its own.
+
+        The results of a call wait on the worker's disk, and count only if it ends well.
+
+        Args:
+            splits: Any values that can be pickled, such as paths or ranges of keys. They are listed now.
+            read: Is called as `read(split, columns)`, or as `read(split)`. It yields or returns Arrow
+                batches or tables, DataFrames, records, or lists of them. A `dict` with only lists or
+                arrays is a table, unless it is in a list. It may be async, or a class as in `map`.
+            columns: The columns and their types, such as `"id BIGINT, name VARCHAR"`. Then `read` gets
+                the names of those that later steps use, and at least one. A list of names is passed on
+                whole, and selects. By default, `read` gets None.
+            **options: The options of the step and of the job.
+
+        Examples:
+            >>> import millrace as mill
+            >>> def read(year):
+            ...     for month in range(1, 13):
+            ...         yield {"year": year, "month": month}
+            >>> mill.read_splits([2024, 2025], read).count()
+            24
+        """
+        from . import _splits
+
+        return _splits.dataset(self._target, splits, read, columns, options)
+
     @_reader
     def range(self, n: int, **options: Unpack[Options]) -> Dataset:
         """Returns the integers from 0 to `n` - 1, in the column `id`."""
@@ -205,7 +239,9 @@ class Readers:
         The values may be all that a function can return.
         """
         records = [dict(item) if isinstance(item, Mapping) else {"item": item} for item in items]
-        return self.read(records or {"item": []}, **options)
+        if not records:  # like a function without results, it has no columns
+            return self.read({"item": []}, **options).map(lambda _: None)
+        return self.read(records, **options)
 
     def from_numpy(self, array: Any, **options: Unpack[Options]) -> Dataset:
         """Returns a record for each row of an array, or of a list of arrays, with the column `data`."""

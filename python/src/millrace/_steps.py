@@ -151,11 +151,18 @@ class Steps:
         """Is `with_column` with `batch_format="pandas"` as the default."""
         return self.with_column(col, fn, **{"batch_format": "pandas", **options})
 
-    def _call(self, verb: str, function: Callable[..., Any], given: Mapping[str, Any], **mode: Any) -> Self:
-        """Adds a function. `mode` has fields of the job file's `python_options`."""
+    def _call(
+        self,
+        verb: str,
+        function: Callable[..., Any],
+        given: Mapping[str, Any],
+        shared: Sequence[object] = (),
+        **mode: Any,
+    ) -> Self:
+        """Adds a function. `shared` is as in Function. `mode` has fields of `python_options`."""
         function, given = with_call_arguments(function, given)
         options = step_options(given)
-        shipped = Function(function, options.pop("args", ()), options.pop("kwargs", None))
+        shipped = Function(function, options.pop("args", ()), options.pop("kwargs", None), shared)
         fields = {name: options.pop(name, None) for name in ("columns", "cpus", "gpus")}
         fields["limits"] = take_limits(options) or None
         mode["threads"] = options.pop("threads", None) or None

@@ -1017,7 +1017,8 @@ func (*Since_Age) isSince_Start() {}
 type Source struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Files, folders and patterns (also `**`), read in this order. Matches are sorted by name.
-	// Each is a path, or a URL with s3://, gs://, az:// or https://.
+	// Each is a path, or a URL with s3://, gs://, az:// or https://. A table in PostgreSQL is
+	// postgres://user@host/database?table=name, and must be the only entry.
 	Files []string `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
 	// Read the client's standard input. The client submits it as a file or as `records`.
 	Stdin bool `protobuf:"varint,2,opt,name=stdin,proto3" json:"stdin,omitempty"`

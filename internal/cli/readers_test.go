@@ -138,7 +138,7 @@ func TestCheckParsesQueries(t *testing.T) {
 		"FROM read_json('a', records = false)":                                "the option records",
 		"FROM ducklake_snapshots('a')":                                        "ducklake_snapshots is not supported: export",
 		"FROM iceberg_scan('a', version = '2')":                               "the option version is not supported",
-		"FROM postgres_scan('a', 'b', 'c')":                                   "psql --csv",
+		"FROM postgres_scan('a', 'b', 'c')":                                   "?table=name",
 		"FROM sqlite_scan('a', 'b')":                                          "sqlite_scan is not supported",
 		"FROM parquet_metadata('a')":                                          "millrace describe",
 		"FROM read_xlsx('a')":                                                 "read_xlsx is not supported",

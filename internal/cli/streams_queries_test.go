@@ -20,7 +20,7 @@ func TestStreamsRefuseWithAWayOut(t *testing.T) {
 	})
 	for args, way := range map[string]string{
 		"'FROM input' s3://lake/clicks/": "--incremental in place of --follow",
-		"'FROM input' " + database:       "psql --csv",
+		"'FROM input' " + database:       "--incremental in place of --follow",
 
 		"'SELECT lag(s) OVER (PARTITION BY id ORDER BY ts) FROM input' a.json":  "GROUP BY id with arg_max",
 		"'SELECT lead(s) OVER (PARTITION BY id ORDER BY ts) FROM input' a.json": "GROUP BY id with arg_max",
@@ -30,7 +30,7 @@ func TestStreamsRefuseWithAWayOut(t *testing.T) {
 
 		"'FROM input JOIN t USING (id)' a.json --table t=" + database:           "a stream reloads a joined file",
 		`"FROM input JOIN ` + database + ` USING (id)" a.json`:                  "a stream reloads a joined file",
-		`"FROM input JOIN postgres_scan('', 'public', 't') USING (id)" a.json`:  "export the table",
+		`"FROM input JOIN postgres_scan('', 'public', 't') USING (id)" a.json`:  "?table=name",
 		"'FROM input JOIN t USING (id)' a.json --table t=kafka://127.0.0.1:1/t": "save it to a folder",
 		`"FROM input JOIN 'kafka://127.0.0.1:1/t' USING (id)" a.json`:           "save it to a folder",
 		"'FROM input a JOIN input b USING (id)' a.json":                         "QUALIFY",

@@ -136,7 +136,7 @@ func (o *upOptions) finish() error {
 
 // connectRule is the rough form of --allow-connect. The workers check the rest. They start in another folder or on
 // another machine, so paths are absolute.
-var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|tls=false))*$`)
+var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|read=true|tls=false))*$`)
 
 // checkPublic refuses credentials in the options, which go into manifests and onto command lines.
 func (o *upOptions) checkPublic() error {

@@ -19,6 +19,7 @@
 //	roots        confines file access to the data roots
 //	network      confines connections to the allowed addresses, and each secret to its address
 //	kafka        connects to brokers, lists partitions, reads ranges of offsets, and asks schema registries
+//	pg           connects to PostgreSQL, and reads its tables
 //	schema       converts Avro, Protobuf and JSON Schema to columns, and their values to JSON
 //	temp         temporary folders
 //	uploads      the files that a client sent with its job
@@ -32,6 +33,8 @@
 //     planner/lakes.go.
 //   - Which files of such a table does a job read? skipLakeFiles in planner/lakes_skip.go, MayMatch in lake/skip.go,
 //     listAppended in planner/increment_lake.go.
+//   - Is a PostgreSQL table copied first? queriesDirectly in planner/databases.go. Which filters run in the database?
+//     test in pg/statement.go. Which rows are new? nextCursor in planner/increment_cursor.go, awaitWriters in pg/cursor.go.
 //   - Which folders give columns? Folders in source/list.go, addFolders in planner/folders.go.
 //   - Is a file new, grown, renamed or changed? Compare in fileid/compare.go, findMoves in fileid/moves.go.
 //   - Which records does an incremental job read? selectFiles in planner/increment_select.go, Unread in

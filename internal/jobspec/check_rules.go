@@ -128,7 +128,12 @@ func (c *checker) urls(spec *pb.JobSpec) {
 		if !location.IsURL(file) {
 			continue
 		}
-		if field := fmt.Sprintf("source.files[%d]", i); !location.IsCatalog(file) && !check(field, file) {
+		if field := fmt.Sprintf("source.files[%d]", i); IsPostgres(file) && !ReadsPostgres(spec.GetSource()) {
+			c.add(field, "is in PostgreSQL, and not the only input", "name each input in the query, as in FROM 'URL' UNION ALL BY NAME FROM 'a.csv'")
+			break
+		} else if IsPostgres(file) {
+			c.postgresInput(field, file, spec)
+		} else if !location.IsCatalog(file) && !check(field, file) {
 			break
 		} else if err := location.CheckTable(file); err != nil {
 			c.add(field, "is "+quoted(location.Redacted(file)), err.Error())

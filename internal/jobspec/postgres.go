@@ -52,24 +52,109 @@ var (
 	passwordParameter = regexp.MustCompile(`(?i)password\s*=`)
 )
 
+const (
+	postgresExample = "write postgres://user@host/database?table=name"
+	storesPassword  = "has a password, which would be stored with the job"
+	passwordAdvice  = "use PGPASSWORD or ~/.pgpass; on a cluster, workers get it from --allow-connect HOST:PORT=VARIABLE"
+)
+
+func hasPassword(text string) bool {
+	isPassword := func(parameter string) bool { return passwordParameter.MatchString(unescaped(parameter)) }
+	return passwordAfterUser.MatchString(text) || slices.ContainsFunc(strings.Split(text, "&"), isPassword)
+}
+
+func namesTwoTables(text string) bool {
+	return strings.Count(strings.Replace(text, "?", "&", 1), "&table=") > 1
+}
+
+// PostgresInput is a table, a view or a query that a job reads.
+type PostgresInput struct {
+	// URL names only the database.
+	URL string
+	// One of Table and Query is set.
+	Table, Query string
+	// Cursor is the column by which an incremental job finds new rows; empty for the serial one.
+	Cursor string
+}
+
+// ReadsPostgres reports whether a source is a PostgresInput.
+func ReadsPostgres(src *pb.Source) bool {
+	return len(src.GetFiles()) == 1 && IsPostgres(src.GetFiles()[0])
+}
+
+// ParsePostgresInput reads the URL of an input. It ignores the parameters that only an output has.
+func ParsePostgresInput(text string) PostgresInput {
+	text, query := cutQuery(text)
+	in := PostgresInput{Query: query}
+	database, list, _ := strings.Cut(text, "?")
+	parameters := slices.DeleteFunc(strings.Split(list, "&"), func(parameter string) bool {
+		name, isCursor := strings.CutPrefix(parameter, "cursor=")
+		if isCursor {
+			in.Cursor = unescaped(name)
+		}
+		return isCursor
+	})
+	named := ResolvePostgres(&pb.PostgresSink{Url: database + "?" + strings.Join(parameters, "&")})
+	in.URL, in.Table = named.GetUrl(), named.GetTable()
+	return in
+}
+
+var queryParameter = regexp.MustCompile(`[?&]query=`)
+
+// cutQuery splits the parameter query off a URL. It is the URL's rest, because SQL may have any character. A
+// query with a space is not decoded, so that LIKE '%ab' keeps its meaning.
+func cutQuery(text string) (before, query string) {
+	at := queryParameter.FindStringIndex(text)
+	if at == nil {
+		return text, ""
+	}
+	query = text[at[1]:]
+	if decoded, err := url.QueryUnescape(query); err == nil && !strings.ContainsAny(query, " \t\n") {
+		query = decoded
+	}
+	return text[:at[0]], strings.TrimRight(query, "; \t\r\n")
+}
+
+// Name is for messages.
+func (in PostgresInput) Name() string {
+	if in.Query != "" {
+		return "the PostgreSQL query"
+	}
+	return "the PostgreSQL table " + in.Table
+}
+
+// postgresInput checks the URL of an input or a table. No fault quotes it.
+func (c *checker) postgresInput(at, text string, spec *pb.JobSpec) {
+	before, _ := cutQuery(text)
+	switch in := ParsePostgresInput(text); {
+	case hasPassword(before):
+		c.add(at, storesPassword, passwordAdvice)
+	case in.Table == "" && in.Query == "":
+		c.add(at, "names no table", postgresExample+", or ?query=SELECT …")
+	case in.Table != "" && in.Query != "", namesTwoTables(before):
+		c.add(at, "names two tables, or a table and a query", "keep one")
+	case spec.GetFollow() != nil:
+		c.add(at, "is in PostgreSQL, which a stream can't read", "use --incremental in place of --follow, as from cron; "+
+			"to join the table, save it to a file with a second job: a stream reloads a joined file when it changes")
+	}
+}
+
 // postgres checks sink.postgres. No fault quotes the URL, which may hold a password.
 func (c *checker) postgres(spec *pb.JobSpec) {
-	const at, example = "sink.postgres", "write postgres://user@host/database?table=name"
+	const at = "sink.postgres"
 	given := spec.GetSink().GetPostgres()
 	if given == nil {
 		return
 	}
 	to, inURL := ResolvePostgres(given), ResolvePostgres(&pb.PostgresSink{Url: given.GetUrl()})
-	isPassword := func(parameter string) bool { return passwordParameter.MatchString(unescaped(parameter)) }
 	switch {
-	case passwordAfterUser.MatchString(given.GetUrl()), slices.ContainsFunc(strings.Split(given.GetUrl(), "&"), isPassword):
-		c.add(at+".url", "has a password, which would be stored with the job",
-			"use PGPASSWORD or ~/.pgpass; on a cluster, workers get it from --allow-connect HOST:PORT=VARIABLE")
+	case hasPassword(given.GetUrl()):
+		c.add(at+".url", storesPassword, passwordAdvice)
 	case !IsPostgres(given.GetUrl()):
-		c.add(at+".url", "names no database", example)
+		c.add(at+".url", "names no database", postgresExample)
 	case to.GetTable() == "":
-		c.add(at+".url", "names no table", example)
-	case strings.Count(strings.Replace(given.GetUrl(), "?", "&", 1), "&table=") > 1:
+		c.add(at+".url", "names no table", postgresExample)
+	case namesTwoTables(given.GetUrl()):
 		c.add(at+".url", "names two tables", "keep one")
 	case slices.Contains(to.GetKey(), ""):
 		c.add(at+".key", "has an empty name", "list columns of the result")

@@ -26,3 +26,17 @@ func TestPostgresPasswordsAreRefusedUnquoted(t *testing.T) {
 		}
 	}
 }
+
+func TestParsePostgresInput(t *testing.T) {
+	const url = "postgres://me@db:5432/x"
+	for parameters, want := range map[string]PostgresInput{
+		"?table=a%20b&sslmode=require&cursor=id&key=k":    {URL: url + "?sslmode=require", Table: "a b", Cursor: "id"},
+		"?query=SELECT a & 1 FROM t WHERE b LIKE '%ab@';": {URL: url, Query: "SELECT a & 1 FROM t WHERE b LIKE '%ab@'"},
+		"?port=1&query=SELECT+1%2B1":                      {URL: url + "?port=1", Query: "SELECT 1+1"},
+	} {
+		job := &pb.JobSpec{Source: &pb.Source{Files: []string{url + parameters}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}
+		if got := ParsePostgresInput(url + parameters); got != want || len(Check(job)) > 0 {
+			t.Errorf("%s gives %+v, and the faults %v", parameters, got, Check(job))
+		}
+	}
+}

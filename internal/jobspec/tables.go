@@ -50,7 +50,11 @@ func (c *checker) tables(spec *pb.JobSpec) {
 	names := slices.Sorted(maps.Keys(spec.GetTables()))
 	for i, name := range names {
 		at := join("tables", name)
-		c.url(at, spec.GetTables()[name])
+		if path := spec.GetTables()[name]; IsPostgres(path) {
+			c.postgresInput(at, path, spec)
+		} else {
+			c.url(at, path)
+		}
 		if same := slices.IndexFunc(names[:i], func(other string) bool { return sqlname.Equal(other, name) }); same >= 0 {
 			c.add(at, "differs from "+quoted(names[same])+" only in case", "give one of them another name")
 		}

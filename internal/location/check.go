@@ -62,8 +62,7 @@ func checkScheme(scheme string) error {
 	case otherSpellings[lower] != "":
 		return fmt.Errorf("write %s://BUCKET/PATH in place of %s://", otherSpellings[lower], scheme)
 	case strings.Contains(lower, "postgres"):
-		return errors.New("PostgreSQL can only be the output, written as postgres://user@host/database?table=name: " +
-			"to read or join a table, export it, as with psql --csv -c 'TABLE name' >name.csv; a stream reloads a joined file when it changes")
+		return errors.New("a table in PostgreSQL is written as postgres://user@host/database?table=name, and can be an input, a joined table or the output")
 	case lower == "kafka":
 		return errors.New("a topic can only be a job's input or output, and can't be joined: save it to a folder with a second job, " +
 			"as in millrace run --incremental 'FROM input' kafka://BROKER/TOPIC -o saved/, and join that folder")

@@ -277,6 +277,13 @@ var (
 	OtherTable = row("other_table", Error,
 		"$name is another table than earlier runs have read, or was created again: name the same table; add $1 once if all of its rows "+
 			"are new; or run once with $2"+rebuilds, keepInputs, deleting(option("overwrite", "true")))
+	UnseenChanges = row("unseen_changes", Notice,
+		"later runs read the rows of $table whose $column is $range: they don't see deleted rows, $unseen")
+	CursorFell = row("cursor_fell", Warning,
+		"earlier runs have read $table up to $column = $value, but it now has only smaller values: new rows below that value are not read; "+
+			"if the database was restored from a backup, run once with $1"+rebuilds, deleting(option("overwrite", "true")))
+	WaitingForTransactions = row("waiting_for_transactions", Notice,
+		"waiting up to $limit for open transactions in PostgreSQL, which may still add rows to $table: $transactions")
 	NotOnlyAppended = row("not_only_appended", Error,
 		"$problem: to read the whole table as it is now, choose another $1, or run once with $2"+rebuilds,
 		otherOutput, deleting(option("overwrite", "true")))

@@ -241,7 +241,7 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 // failsAnyway reports whether the job's input is missing, or its output folder has files that it may not replace.
 func (c *recording) failsAnyway(ctx context.Context) bool {
 	all := source.Options{Uncommitted: true}
-	if len(c.spec.GetSource().GetFiles()) > 0 && c.spec.GetFollow() == nil {
+	if src := c.spec.GetSource(); len(src.GetFiles()) > 0 && c.spec.GetFollow() == nil && !jobspec.ReadsPostgres(src) {
 		if _, err := source.List(ctx, c.spec.GetSource(), all); err != nil {
 			return true
 		}

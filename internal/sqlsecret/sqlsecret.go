@@ -20,7 +20,7 @@ const UseEnvironment = "remove it, since a bucket's settings come from the envir
 
 const (
 	databaseAdvice = "a query can't open a database, so export its tables as Parquet; " +
-		"to write to PostgreSQL, use --output 'postgres://user@host/database?table=name' and PGPASSWORD"
+		"for PostgreSQL, write 'postgres://user@host/database?table=name' after FROM or --output, and set PGPASSWORD"
 	urlAdvice = "remove them, since they come from the environment, or pipe the file in, as in curl URL | millrace run … -; " +
 		"if the URL is only data, split it, as in 'https:' || '//…'"
 )
@@ -47,6 +47,7 @@ var forms = sync.OnceValue(func() []form {
 		{"CREATE SECRET", UseEnvironment, regexp.MustCompile(`create\s+((or|replace|persistent|temporary)\s+)*secret\b([\w\s]|"[^"]*")*\(\s*\w+[\s']`)},
 		{"a bucket's key", UseEnvironment, regexp.MustCompile(`(set|pragma)\s+(\w+\s+)?"?(s3_secret_access_key|s3_session_token|azure_storage_connection_string)\b`)},
 		{"a database's password", databaseAdvice, regexp.MustCompile(connection + `((password|passwd|pwd|token)\s*=|` + password + `|'[^;]*\bencryption_key\b)`)},
+		{"a database's password", "remove it, and set PGPASSWORD or use ~/.pgpass", regexp.MustCompile(`postgres(ql)?(` + password + `|://[^\s']*[?&]password=)`)},
 		{"a URL with credentials", urlAdvice, regexp.MustCompile(password + `|://[^\s']*[?&;]` + parameter + value)},
 	}
 })

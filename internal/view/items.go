@@ -21,7 +21,8 @@ func Items(stats *pb.JobStats) string {
 
 // inputDone returns Items, and the size of the input if it matters.
 func inputDone(stats *pb.JobStats) string {
-	if stats.GetItems().GetUnit() == protocol.UnitRun {
+	lacksBytes := stats.GetCounters().GetRecordsIn() > 0 && stats.GetCounters().GetBytesIn() == 0 // as rows from a database do
+	if stats.GetItems().GetUnit() == protocol.UnitRun || lacksBytes {
 		return Items(stats)
 	}
 	return Items(stats) + ", " + Size(stats.GetCounters().GetBytesIn())

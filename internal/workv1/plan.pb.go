@@ -1560,7 +1560,10 @@ type Fragment struct {
 	Assumed bool `protobuf:"varint,50,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	// Set for a file of a Delta or Iceberg table. Its positions and `records` count only the rows that
 	// are not deleted. Such a file never changes, so it has no time and no version.
-	Lake          *LakeFile `protobuf:"bytes,500,opt,name=lake,proto3" json:"lake,omitempty"`
+	Lake *LakeFile `protobuf:"bytes,500,opt,name=lake,proto3" json:"lake,omitempty"`
+	// Set if the fragment is the PostgreSQL table that its source names. It then has no path and one position,
+	// and its size is an estimate.
+	Postgres      *PostgresRead `protobuf:"bytes,530,opt,name=postgres,proto3" json:"postgres,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1714,6 +1717,160 @@ func (x *Fragment) GetLake() *LakeFile {
 	return nil
 }
 
+func (x *Fragment) GetPostgres() *PostgresRead {
+	if x != nil {
+		return x.Postgres
+	}
+	return nil
+}
+
+// PostgresRead says which part of a PostgreSQL table a job needs.
+type PostgresRead struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Absent if the job needs all columns and rows. The other columns are NULL.
+	Selection *Selection `protobuf:"bytes,1,opt,name=selection,proto3" json:"selection,omitempty"`
+	// The new rows of an incremental job.
+	Cursor        *Cursor `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PostgresRead) Reset() {
+	*x = PostgresRead{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PostgresRead) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PostgresRead) ProtoMessage() {}
+
+func (x *PostgresRead) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PostgresRead.ProtoReflect.Descriptor instead.
+func (*PostgresRead) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *PostgresRead) GetSelection() *Selection {
+	if x != nil {
+		return x.Selection
+	}
+	return nil
+}
+
+func (x *PostgresRead) GetCursor() *Cursor {
+	if x != nil {
+		return x.Cursor
+	}
+	return nil
+}
+
+// Cursor is a column whose values only grow, and a range of them. The values are PostgreSQL's text.
+type Cursor struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The column's name in the database.
+	Column string `protobuf:"bytes,1,opt,name=column,proto3" json:"column,omitempty"`
+	// A sequence gives the values, so the range is (after, until]. Otherwise values may repeat, and the
+	// range has all values from `after` on.
+	Serial bool `protobuf:"varint,2,opt,name=serial,proto3" json:"serial,omitempty"`
+	// The `until` of the previous run; empty in the first run.
+	After string `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
+	// The greatest value when the job was planned; empty if there was none.
+	Until string `protobuf:"bytes,4,opt,name=until,proto3" json:"until,omitempty"`
+	// A text that changes if the table is created again, or its sequence is restarted.
+	Identity string `protobuf:"bytes,5,opt,name=identity,proto3" json:"identity,omitempty"`
+	// The transactions that were open when `until` was noted, and may add rows below it.
+	Writers       []string `protobuf:"bytes,6,rep,name=writers,proto3" json:"writers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Cursor) Reset() {
+	*x = Cursor{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Cursor) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Cursor) ProtoMessage() {}
+
+func (x *Cursor) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Cursor.ProtoReflect.Descriptor instead.
+func (*Cursor) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Cursor) GetColumn() string {
+	if x != nil {
+		return x.Column
+	}
+	return ""
+}
+
+func (x *Cursor) GetSerial() bool {
+	if x != nil {
+		return x.Serial
+	}
+	return false
+}
+
+func (x *Cursor) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+func (x *Cursor) GetUntil() string {
+	if x != nil {
+		return x.Until
+	}
+	return ""
+}
+
+func (x *Cursor) GetIdentity() string {
+	if x != nil {
+		return x.Identity
+	}
+	return ""
+}
+
+func (x *Cursor) GetWriters() []string {
+	if x != nil {
+		return x.Writers
+	}
+	return nil
+}
+
 // LakeSchema says how the columns of a Delta or Iceberg table are found in its files.
 type LakeSchema struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1727,7 +1884,7 @@ type LakeSchema struct {
 
 func (x *LakeSchema) Reset() {
 	*x = LakeSchema{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1739,7 +1896,7 @@ func (x *LakeSchema) String() string {
 func (*LakeSchema) ProtoMessage() {}
 
 func (x *LakeSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1752,7 +1909,7 @@ func (x *LakeSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeSchema.ProtoReflect.Descriptor instead.
 func (*LakeSchema) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LakeSchema) GetTableId() string {
@@ -1790,7 +1947,7 @@ type LakeField struct {
 
 func (x *LakeField) Reset() {
 	*x = LakeField{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1802,7 +1959,7 @@ func (x *LakeField) String() string {
 func (*LakeField) ProtoMessage() {}
 
 func (x *LakeField) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1815,7 +1972,7 @@ func (x *LakeField) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeField.ProtoReflect.Descriptor instead.
 func (*LakeField) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LakeField) GetName() string {
@@ -1875,7 +2032,7 @@ type LakeFile struct {
 
 func (x *LakeFile) Reset() {
 	*x = LakeFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +2044,7 @@ func (x *LakeFile) String() string {
 func (*LakeFile) ProtoMessage() {}
 
 func (x *LakeFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +2057,7 @@ func (x *LakeFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeFile.ProtoReflect.Descriptor instead.
 func (*LakeFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LakeFile) GetRows() int64 {
@@ -1937,7 +2094,7 @@ type LakeValue struct {
 
 func (x *LakeValue) Reset() {
 	*x = LakeValue{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1949,7 +2106,7 @@ func (x *LakeValue) String() string {
 func (*LakeValue) ProtoMessage() {}
 
 func (x *LakeValue) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1962,7 +2119,7 @@ func (x *LakeValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeValue.ProtoReflect.Descriptor instead.
 func (*LakeValue) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LakeValue) GetColumn() uint32 {
@@ -2002,7 +2159,7 @@ type LakeDeletes struct {
 
 func (x *LakeDeletes) Reset() {
 	*x = LakeDeletes{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2014,7 +2171,7 @@ func (x *LakeDeletes) String() string {
 func (*LakeDeletes) ProtoMessage() {}
 
 func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2027,7 +2184,7 @@ func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeDeletes.ProtoReflect.Descriptor instead.
 func (*LakeDeletes) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LakeDeletes) GetKind() int32 {
@@ -2100,7 +2257,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2112,7 +2269,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2125,7 +2282,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Partition) GetTopic() string {
@@ -2231,7 +2388,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2243,7 +2400,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2256,7 +2413,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *StagePlan) GetName() string {
@@ -2421,7 +2578,7 @@ type ListedTable struct {
 
 func (x *ListedTable) Reset() {
 	*x = ListedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2433,7 +2590,7 @@ func (x *ListedTable) String() string {
 func (*ListedTable) ProtoMessage() {}
 
 func (x *ListedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2446,7 +2603,7 @@ func (x *ListedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedTable.ProtoReflect.Descriptor instead.
 func (*ListedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListedTable) GetTable() *Table {
@@ -2495,7 +2652,7 @@ type Calls struct {
 
 func (x *Calls) Reset() {
 	*x = Calls{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2507,7 +2664,7 @@ func (x *Calls) String() string {
 func (*Calls) ProtoMessage() {}
 
 func (x *Calls) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2520,7 +2677,7 @@ func (x *Calls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Calls.ProtoReflect.Descriptor instead.
 func (*Calls) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Calls) GetStep() uint32 {
@@ -2587,7 +2744,7 @@ type Runs struct {
 
 func (x *Runs) Reset() {
 	*x = Runs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2599,7 +2756,7 @@ func (x *Runs) String() string {
 func (*Runs) ProtoMessage() {}
 
 func (x *Runs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2612,7 +2769,7 @@ func (x *Runs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Runs.ProtoReflect.Descriptor instead.
 func (*Runs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Runs) GetOfItems() bool {
@@ -2651,7 +2808,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2663,7 +2820,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2676,7 +2833,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -2721,7 +2878,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2733,7 +2890,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2746,7 +2903,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -2810,7 +2967,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2822,7 +2979,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2835,7 +2992,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -2925,7 +3082,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2937,7 +3094,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2950,7 +3107,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -3242,7 +3399,7 @@ type GroupStep struct {
 
 func (x *GroupStep) Reset() {
 	*x = GroupStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3254,7 +3411,7 @@ func (x *GroupStep) String() string {
 func (*GroupStep) ProtoMessage() {}
 
 func (x *GroupStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3267,7 +3424,7 @@ func (x *GroupStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStep.ProtoReflect.Descriptor instead.
 func (*GroupStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 // BlankStep replaces the values of some columns by NULL, because no later query uses them.
@@ -3283,7 +3440,7 @@ type BlankStep struct {
 
 func (x *BlankStep) Reset() {
 	*x = BlankStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3295,7 +3452,7 @@ func (x *BlankStep) String() string {
 func (*BlankStep) ProtoMessage() {}
 
 func (x *BlankStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3308,7 +3465,7 @@ func (x *BlankStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlankStep.ProtoReflect.Descriptor instead.
 func (*BlankStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BlankStep) GetNames() []string {
@@ -3336,7 +3493,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3348,7 +3505,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3361,7 +3518,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -3384,7 +3541,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3396,7 +3553,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3409,7 +3566,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SavedTable) GetName() string {
@@ -3441,7 +3598,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3453,7 +3610,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3466,7 +3623,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -3511,7 +3668,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3523,7 +3680,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3536,7 +3693,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -3606,7 +3763,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3618,7 +3775,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3631,7 +3788,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -3722,7 +3879,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3734,7 +3891,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3747,7 +3904,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -3854,7 +4011,7 @@ type TimeProbe struct {
 
 func (x *TimeProbe) Reset() {
 	*x = TimeProbe{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3866,7 +4023,7 @@ func (x *TimeProbe) String() string {
 func (*TimeProbe) ProtoMessage() {}
 
 func (x *TimeProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3879,7 +4036,7 @@ func (x *TimeProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeProbe.ProtoReflect.Descriptor instead.
 func (*TimeProbe) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TimeProbe) GetAfter() uint32 {
@@ -3908,7 +4065,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3920,7 +4077,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3933,7 +4090,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -3960,7 +4117,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3972,7 +4129,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3985,7 +4142,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Window) GetStart() string {
@@ -4028,7 +4185,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +4197,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +4210,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -4085,7 +4242,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4097,7 +4254,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4110,7 +4267,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -4170,7 +4327,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4182,7 +4339,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4195,7 +4352,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -4272,7 +4429,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4284,7 +4441,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4297,7 +4454,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -4472,7 +4629,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4484,7 +4641,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4497,7 +4654,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -4543,7 +4700,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4555,7 +4712,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4568,7 +4725,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -4607,7 +4764,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4619,7 +4776,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4632,7 +4789,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -4696,7 +4853,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4708,7 +4865,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4721,7 +4878,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -4837,7 +4994,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4849,7 +5006,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4862,7 +5019,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Selection) GetTable() string {
@@ -4889,7 +5046,7 @@ func (x *Selection) GetRows() *Condition {
 // Condition is a test of a row, which the statistics of a row group may rule out.
 type Condition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// AND or OR of the operands, or a test of the column: =, <, <=, >, >=, IS NULL or IS NOT NULL.
+	// AND or OR of the operands, or a test of the column: =, <>, <, <=, >, >=, IS NULL or IS NOT NULL.
 	// Every row passes any other operator.
 	Operator string `protobuf:"bytes,1,opt,name=operator,proto3" json:"operator,omitempty"`
 	// The conditions that AND and OR combine.
@@ -4905,7 +5062,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4917,7 +5074,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4930,7 +5087,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Condition) GetOperator() string {
@@ -4982,7 +5139,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4994,7 +5151,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5007,7 +5164,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Table) GetName() string {
@@ -5083,7 +5240,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5095,7 +5252,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5108,7 +5265,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -5201,7 +5358,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5213,7 +5370,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5226,7 +5383,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -5268,7 +5425,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5280,7 +5437,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5293,7 +5450,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -5360,7 +5517,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5372,7 +5529,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5385,7 +5542,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -5430,7 +5587,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5442,7 +5599,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5455,7 +5612,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -5516,7 +5673,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5528,7 +5685,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5541,7 +5698,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -5577,7 +5734,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5589,7 +5746,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5602,7 +5759,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -5637,7 +5794,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5649,7 +5806,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5662,7 +5819,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -5740,7 +5897,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5752,7 +5909,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5765,7 +5922,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -5898,7 +6055,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aSection\x12\x12\n" +
 	"\x04head\x18\x01 \x01(\x03R\x04head\x12\x18\n" +
 	"\askipped\x18\x02 \x01(\x03R\askipped\x12\x12\n" +
-	"\x04ends\x18\x03 \x01(\x06R\x04ends\"\xd0\x04\n" +
+	"\x04ends\x18\x03 \x01(\x06R\x04ends\"\x8d\x05\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -5918,7 +6075,18 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aversion\x18\r \x01(\tR\aversion\x124\n" +
 	"\asection\x18\x82\x01 \x01(\v2\x19.millrace.work.v1.SectionR\asection\x12\x18\n" +
 	"\aassumed\x182 \x01(\bR\aassumed\x12/\n" +
-	"\x04lake\x18\xf4\x03 \x01(\v2\x1a.millrace.work.v1.LakeFileR\x04lake\"\\\n" +
+	"\x04lake\x18\xf4\x03 \x01(\v2\x1a.millrace.work.v1.LakeFileR\x04lake\x12;\n" +
+	"\bpostgres\x18\x92\x04 \x01(\v2\x1e.millrace.work.v1.PostgresReadR\bpostgres\"{\n" +
+	"\fPostgresRead\x129\n" +
+	"\tselection\x18\x01 \x01(\v2\x1b.millrace.work.v1.SelectionR\tselection\x120\n" +
+	"\x06cursor\x18\x02 \x01(\v2\x18.millrace.work.v1.CursorR\x06cursor\"\x9a\x01\n" +
+	"\x06Cursor\x12\x16\n" +
+	"\x06column\x18\x01 \x01(\tR\x06column\x12\x16\n" +
+	"\x06serial\x18\x02 \x01(\bR\x06serial\x12\x14\n" +
+	"\x05after\x18\x03 \x01(\tR\x05after\x12\x14\n" +
+	"\x05until\x18\x04 \x01(\tR\x05until\x12\x1a\n" +
+	"\bidentity\x18\x05 \x01(\tR\bidentity\x12\x18\n" +
+	"\awriters\x18\x06 \x03(\tR\awriters\"\\\n" +
 	"\n" +
 	"LakeSchema\x12\x19\n" +
 	"\btable_id\x18\x01 \x01(\tR\atableId\x123\n" +
@@ -6346,7 +6514,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -6366,192 +6534,197 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*Form)(nil),                      // 15: millrace.work.v1.Form
 	(*Section)(nil),                   // 16: millrace.work.v1.Section
 	(*Fragment)(nil),                  // 17: millrace.work.v1.Fragment
-	(*LakeSchema)(nil),                // 18: millrace.work.v1.LakeSchema
-	(*LakeField)(nil),                 // 19: millrace.work.v1.LakeField
-	(*LakeFile)(nil),                  // 20: millrace.work.v1.LakeFile
-	(*LakeValue)(nil),                 // 21: millrace.work.v1.LakeValue
-	(*LakeDeletes)(nil),               // 22: millrace.work.v1.LakeDeletes
-	(*Partition)(nil),                 // 23: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 24: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 25: millrace.work.v1.ListedTable
-	(*Calls)(nil),                     // 26: millrace.work.v1.Calls
-	(*Runs)(nil),                      // 27: millrace.work.v1.Runs
-	(*Scan)(nil),                      // 28: millrace.work.v1.Scan
-	(*Read)(nil),                      // 29: millrace.work.v1.Read
-	(*Cut)(nil),                       // 30: millrace.work.v1.Cut
-	(*Step)(nil),                      // 31: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 32: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 33: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 34: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 35: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 36: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 37: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 38: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 39: millrace.work.v1.StreamStep
-	(*TimeProbe)(nil),                 // 40: millrace.work.v1.TimeProbe
-	(*Distinct)(nil),                  // 41: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 42: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 43: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 44: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 45: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 46: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 47: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 48: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 49: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 50: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 51: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 52: millrace.work.v1.Condition
-	(*Table)(nil),                     // 53: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 54: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 55: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 56: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 57: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 58: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 59: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 60: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 61: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 62: millrace.work.v1.ExistingFiles
-	nil,                               // 63: millrace.work.v1.Form.PartsEntry
-	nil,                               // 64: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 65: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 66: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 67: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 68: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 69: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 70: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 71: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 72: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 73: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 74: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 75: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 76: millrace.v1.ParquetOptions
+	(*PostgresRead)(nil),              // 18: millrace.work.v1.PostgresRead
+	(*Cursor)(nil),                    // 19: millrace.work.v1.Cursor
+	(*LakeSchema)(nil),                // 20: millrace.work.v1.LakeSchema
+	(*LakeField)(nil),                 // 21: millrace.work.v1.LakeField
+	(*LakeFile)(nil),                  // 22: millrace.work.v1.LakeFile
+	(*LakeValue)(nil),                 // 23: millrace.work.v1.LakeValue
+	(*LakeDeletes)(nil),               // 24: millrace.work.v1.LakeDeletes
+	(*Partition)(nil),                 // 25: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 26: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 27: millrace.work.v1.ListedTable
+	(*Calls)(nil),                     // 28: millrace.work.v1.Calls
+	(*Runs)(nil),                      // 29: millrace.work.v1.Runs
+	(*Scan)(nil),                      // 30: millrace.work.v1.Scan
+	(*Read)(nil),                      // 31: millrace.work.v1.Read
+	(*Cut)(nil),                       // 32: millrace.work.v1.Cut
+	(*Step)(nil),                      // 33: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 34: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 35: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 36: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 37: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 38: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 39: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 40: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 41: millrace.work.v1.StreamStep
+	(*TimeProbe)(nil),                 // 42: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 43: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 44: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 45: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 46: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 47: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 48: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 49: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 50: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 51: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 52: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 53: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 54: millrace.work.v1.Condition
+	(*Table)(nil),                     // 55: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 56: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 57: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 58: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 59: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 60: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 61: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 62: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 63: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 64: millrace.work.v1.ExistingFiles
+	nil,                               // 65: millrace.work.v1.Form.PartsEntry
+	nil,                               // 66: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 67: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 68: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 69: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 70: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 71: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 72: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 73: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 74: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 75: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 76: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 77: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 78: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	17,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	24,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	68,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	69,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	26,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	70,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	71,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	14,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	14,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	68,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	70,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	46,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	70,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	72,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	48,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	13,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	71,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
-	18,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
+	73,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	20,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
 	12,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	53,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	28,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	24,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	55,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	30,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	26,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	13,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	23,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	25,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
 	11,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	61,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	63,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	10,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
-	19,  // 21: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
-	68,  // 22: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
+	21,  // 21: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
+	70,  // 22: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
 	0,   // 23: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	15,  // 24: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	63,  // 25: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	65,  // 25: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
 	0,   // 26: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	72,  // 27: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	23,  // 28: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	74,  // 27: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	25,  // 28: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
 	16,  // 29: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	20,  // 30: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
-	19,  // 31: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
-	19,  // 32: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
-	21,  // 33: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
-	22,  // 34: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
-	31,  // 35: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,   // 36: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	30,  // 37: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	31,  // 38: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,   // 39: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	68,  // 40: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	25,  // 41: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	29,  // 42: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	28,  // 43: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	26,  // 44: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	27,  // 45: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
-	53,  // 46: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	53,  // 47: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 48: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 49: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	50,  // 50: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	54,  // 51: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	55,  // 52: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	61,  // 53: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	56,  // 54: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	43,  // 55: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	39,  // 56: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	57,  // 57: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	59,  // 58: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	60,  // 59: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	37,  // 60: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	38,  // 61: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	34,  // 62: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	32,  // 63: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	33,  // 64: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	35,  // 65: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	53,  // 66: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	36,  // 67: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	49,  // 68: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	64,  // 69: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	31,  // 70: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	31,  // 71: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	31,  // 72: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	31,  // 73: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	14,  // 74: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	42,  // 75: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	65,  // 76: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	41,  // 77: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	14,  // 78: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	40,  // 79: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	31,  // 80: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	31,  // 81: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 82: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 83: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	19,  // 84: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
-	44,  // 85: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	48,  // 86: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	47,  // 87: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	47,  // 88: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	66,  // 89: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	48,  // 90: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	67,  // 91: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	49,  // 92: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	14,  // 93: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	14,  // 94: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	53,  // 95: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	51,  // 96: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	52,  // 97: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	52,  // 98: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	14,  // 99: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	73,  // 100: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 101: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	14,  // 102: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 103: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	74,  // 104: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 105: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	75,  // 106: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	14,  // 107: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	58,  // 108: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	68,  // 109: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	68,  // 110: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	14,  // 111: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	14,  // 112: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	68,  // 113: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	76,  // 114: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	62,  // 115: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	14,  // 116: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	14,  // 117: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	15,  // 118: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	49,  // 119: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	120, // [120:120] is the sub-list for method output_type
-	120, // [120:120] is the sub-list for method input_type
-	120, // [120:120] is the sub-list for extension type_name
-	120, // [120:120] is the sub-list for extension extendee
-	0,   // [0:120] is the sub-list for field type_name
+	22,  // 30: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
+	18,  // 31: millrace.work.v1.Fragment.postgres:type_name -> millrace.work.v1.PostgresRead
+	53,  // 32: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
+	19,  // 33: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
+	21,  // 34: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
+	21,  // 35: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
+	23,  // 36: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
+	24,  // 37: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
+	33,  // 38: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,   // 39: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	32,  // 40: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	33,  // 41: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,   // 42: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	70,  // 43: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	27,  // 44: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	31,  // 45: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	30,  // 46: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	28,  // 47: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	29,  // 48: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
+	55,  // 49: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	55,  // 50: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,   // 51: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 52: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	52,  // 53: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	56,  // 54: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	57,  // 55: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	63,  // 56: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	58,  // 57: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	45,  // 58: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	41,  // 59: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	59,  // 60: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	61,  // 61: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	62,  // 62: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	39,  // 63: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	40,  // 64: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	36,  // 65: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	34,  // 66: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	35,  // 67: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	37,  // 68: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	55,  // 69: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	38,  // 70: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	51,  // 71: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	66,  // 72: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	33,  // 73: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	33,  // 74: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	33,  // 75: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	33,  // 76: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	14,  // 77: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	44,  // 78: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	67,  // 79: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	43,  // 80: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	14,  // 81: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	42,  // 82: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	33,  // 83: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	33,  // 84: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 85: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 86: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	21,  // 87: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
+	46,  // 88: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	50,  // 89: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	49,  // 90: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	49,  // 91: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	68,  // 92: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	50,  // 93: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	69,  // 94: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	51,  // 95: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	14,  // 96: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	14,  // 97: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	55,  // 98: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	53,  // 99: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	54,  // 100: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	54,  // 101: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	14,  // 102: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	75,  // 103: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 104: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	14,  // 105: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 106: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	76,  // 107: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 108: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	77,  // 109: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	14,  // 110: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	60,  // 111: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	70,  // 112: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	70,  // 113: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	14,  // 114: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	14,  // 115: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	70,  // 116: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	78,  // 117: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	64,  // 118: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	14,  // 119: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	14,  // 120: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	15,  // 121: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	51,  // 122: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	123, // [123:123] is the sub-list for method output_type
+	123, // [123:123] is the sub-list for method input_type
+	123, // [123:123] is the sub-list for extension type_name
+	123, // [123:123] is the sub-list for extension extendee
+	0,   // [0:123] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -6561,9 +6734,9 @@ func file_millrace_work_v1_plan_proto_init() {
 	}
 	file_millrace_work_v1_plan_proto_msgTypes[2].OneofWrappers = []any{}
 	file_millrace_work_v1_plan_proto_msgTypes[5].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[12].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[15].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[22].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[14].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[17].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[24].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -6580,14 +6753,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Group)(nil),
 		(*Step_Blank)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[30].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[32].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   59,
+			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -45,6 +45,7 @@ var measurements = []measurement{
 	{"slow", "jobs on four workers of which one is ten times slower, against three healthy ones (wanted: at most 1.25 times their time, at most 5 % started twice)", (*bench).slow},
 	{"bad", "4,000,000 records of which 5 break a query or a function, against the same job without bad records", (*bench).bad},
 	{"buckets", "queries over objects in MinIO, with 20 ms per request, against DuckDB with httpfs and as many threads (wanted: half its time)", (*bench).buckets},
+	{"postgres", "a table in PostgreSQL to Parquet, against DuckDB's extension in Python (wanted: as fast)", (*bench).postgres},
 	{"tables", "queries over Delta and Iceberg tables, against their plain files (wanted: at most 1.1 of the time) and DuckDB's extensions in Python, and tables of 100,000 files (wanted: planned in 5 s)", (*bench).tables},
 	{"links", "a sort, a group and a join on 1 and 8 ssh hosts at 20 Mbit/s, by default and with a bucket as the store; it needs root (wanted: by default as fast as with the bucket)", (*bench).links},
 	{"live", "the latency from producing a Kafka message to reading its result", (*bench).live},

@@ -370,7 +370,7 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	if files != nil {
 		from = r.reader(job, files)
 	}
-	from = from.WithNotes(live.note)
+	from = from.WithNotes(b.noteOfSource)
 	links, last := b.tap.insert(stage.links)
 	b.describe(files, reads)
 	if b.attempt.Output, _ = out.(processor.NamedOutput); b.attempt.Output == nil {

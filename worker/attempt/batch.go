@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -113,4 +114,13 @@ func (b *batch) removeTempDir() {
 	if err := os.RemoveAll(b.tempPath); err != nil {
 		slog.Warn("temporary files could not be removed", "folder", b.tempPath, "error", err)
 	}
+}
+
+// noteOfSource takes a reader's note. Notes arrive with the outcome, so one that explains a wait goes to the log.
+func (b *batch) noteOfSource(n *pb.Note) {
+	if note.WaitingForTransactions.Is(n) {
+		b.log([]byte(n.GetText() + "\n"))
+		return
+	}
+	b.live.note(n)
 }

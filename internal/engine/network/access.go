@@ -22,6 +22,7 @@ type Access struct {
 	tokenURL      string // the only endpoint whose tokens this address gets
 	givesTokens   bool   // some address's tokenURL is here
 	cleartext     bool   // the owner of the secrets lets jobs send them without TLS
+	readable      bool   // jobs may read the tables of a database
 	variables     string // the prefix of the environment variables that set the fields; empty on a worker
 }
 
@@ -39,6 +40,14 @@ func (a Access) IsLocal() bool {
 
 // IsLoopback reports whether a host's name or IP address means this machine.
 func IsLoopback(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
+
+// CheckReading returns an error unless a worker's jobs may read the tables of the database at the address.
+func (a Access) CheckReading() error {
+	if a.readable {
+		return nil
+	}
+	return processor.Unable("this worker may only write to %s: its operator can allow reading with --allow-connect '%[1]s?read=true'", a.address)
+}
 
 // HasPassword reports whether the address has a password.
 func (a Access) HasPassword() bool { return a.password != "" }

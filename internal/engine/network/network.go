@@ -65,7 +65,7 @@ func (r *Rules) add(address, rule, parameters string) error {
 	case address != anyAddress && !isSocket(address) && !isHostPort(address):
 		return errors.New("write HOST:PORT, the path of a Unix socket, or *")
 	case address == anyAddress && (hasPassword || parameters != ""):
-		return errors.New("a password or a certificate belongs to one address: write HOST:PORT in place of *")
+		return errors.New("a password, a certificate or read=true belongs to one address: write HOST:PORT in place of *")
 	case hasPassword && password == "":
 		return errors.New("the text after = must name an environment variable that holds the password")
 	}
@@ -76,10 +76,12 @@ func (r *Rules) add(address, rule, parameters string) error {
 		switch name, value, _ := strings.Cut(parameter, "="); {
 		case parameter == "tls=false":
 			a.cleartext = true
+		case parameter == "read=true":
+			a.readable = true
 		case fields[name] != nil && value != "":
 			*fields[name] = value
 		case parameter != "":
-			return errors.New("after ?, write cert=FILE, key=FILE, ca=FILE, token_url=URL or tls=false, with & between them")
+			return errors.New("after ?, write cert=FILE, key=FILE, ca=FILE, token_url=URL, read=true or tls=false, with & between them")
 		}
 	}
 	r.allowed[address] = a

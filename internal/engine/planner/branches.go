@@ -135,6 +135,7 @@ func (b *builder) sizeOf(n *node) int64 {
 func (b *builder) turnTo(ctx context.Context, in, reader *node) error {
 	switch last := b.last; {
 	case last.columns != nil: // it is already kept
+	case last == b.graph.source && (b.database != nil || len(b.stages) > 0): // see copyDatabases
 	case in == last && (last.readers == 1 || last.stage == nil):
 		b.name = reader.name
 		return nil
@@ -151,9 +152,14 @@ func (b *builder) turnTo(ctx context.Context, in, reader *node) error {
 func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error {
 	text := in.text
 	switch {
+	case in == b.graph.source && b.database != nil:
+		b.beginOverDatabase()
+		return nil
 	case in == b.graph.source:
 		b.scanInput()
 		return nil
+	case jobspec.ReadsPostgres(in.table.GetSource()):
+		b.beginOverCopy(b.stored[sqlname.Fold(in.name)].stages[0], in.table.GetColumns())
 	case in.table != nil:
 		if err := b.openSQL(ctx); err != nil {
 			return err

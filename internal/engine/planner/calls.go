@@ -44,7 +44,7 @@ func (b *builder) prepareCalls(how caller) error {
 	if b.spec.GetFollow() != nil {
 		return b.separateNeeds()
 	}
-	direct := b.readsSourceDirectly()
+	direct := b.readsSourceDirectly() || b.current.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS && len(b.current.GetSteps()) == 0
 	if !direct && !b.joinsCalls(how) && b.mayStoreInput(how) {
 		if err := b.beginOverRecords(); err != nil {
 			return err

@@ -76,6 +76,12 @@ func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (fou
 	for _, t := range tables {
 		options := p.source
 		options.Uploads = p.deps.Uploads.Table(t)
+		if src := t.GetSource(); jobspec.ReadsPostgres(src) {
+			if jobspec.ParsePostgresInput(src.GetFiles()[0]).Cursor != "" || len(tables) == 1 {
+				found = append(found, t)
+			}
+			continue
+		}
 		if l, err := p.lakes.find(ctx, t.GetSource(), options); err != nil {
 			return nil, err
 		} else if l != nil {

@@ -31,7 +31,7 @@ const maxNewValueBytes, maxKnownValues = 256 << 20, 20_000_000
 
 // knowsByValue reports whether the job is such a job.
 func (p *planner) knowsByValue() bool {
-	if p.bookmark == nil || !p.spec.GetIncremental() {
+	if p.bookmark == nil || !p.spec.GetIncremental() || jobspec.ReadsPostgres(p.spec.GetSource()) {
 		return false
 	}
 	first, src := p.graph.stages[0], p.spec.GetSource()
@@ -68,11 +68,13 @@ func (p *planner) changesKindOfInput(isLake bool) bool {
 	own := filesPart
 	if p.spec.GetSource().GetKafka() != nil {
 		own = offsetsPart
+	} else if jobspec.ReadsPostgres(p.spec.GetSource()) {
+		own = cursorPart
 	} else if isLake {
 		own = snapshotPart
 	}
 	has := func(part string) bool { return len(p.bookmark.Objects(part)) > 0 }
-	return !has(own) && slices.ContainsFunc([]string{filesPart, offsetsPart, snapshotPart}, has)
+	return !has(own) && slices.ContainsFunc([]string{filesPart, offsetsPart, snapshotPart, cursorPart}, has)
 }
 
 // readValues makes the new values the plan's source.

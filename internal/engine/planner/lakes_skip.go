@@ -31,26 +31,20 @@ func (b *builder) skipLakeFiles(ctx context.Context, query string, d *derive.Der
 	if isOneQuery := !d.PerMicroBatch && len(d.Before) == 0; len(readers) == 0 || !isOneQuery || !script.Mentions(query, filters) {
 		return
 	}
-	step := &workpb.SqlStep{Query: d.Whole, Columns: d.BatchColumns, Tables: b.tablesIn(d.Whole)}
-	if d.ReadsClock {
-		step.NowUnixMicros = b.clock()
-	}
-	plan, _ := b.queries.Optimized(ctx, step)
-	scans, _ := bound.ReadScans(plan) // without scans, all rows count
+	scans, now := b.scansOf(ctx, d) // without scans, all rows count
 	for _, files := range readers {
 		all, table := files.plan.GetFragments(), &derive.Relation{Name: files.tableName, Columns: files.columns}
-		name, columns := table.Name, table.Columns
-		if files == b.planner || b.input.table.GetName() == name { // the query reads it as its input
-			table.Name, name, columns = "", "batch", d.BatchColumns
+		if b.isInput(files) {
+			table.Name = ""
 		}
-		rows := scans.Selection(name, columns, func(c *workpb.Column) bool { return format.Find(files.plan.GetColumns(), c.GetName()) != nil }).GetRows()
+		rows := b.selectionOf(files, scans, d).GetRows()
 		kept := slices.DeleteFunc(slices.Clone(all), func(f *workpb.Fragment) bool {
 			file := files.lake.fileOf[f]
 			return file != nil && !file.MayMatch(rows)
 		})
 		if partitions := files.lake.PartitionBy; len(partitions) > 0 {
 			if condition, err := derive.TableCondition(ctx, b.queries, query, b.flowTable(), table, partitions); err == nil && condition != "" {
-				kept = files.filterPartitions(ctx, kept, condition, step.GetNowUnixMicros())
+				kept = files.filterPartitions(ctx, kept, condition, now)
 			}
 		}
 		if left := len(all) - len(kept); left > 0 {
@@ -58,6 +52,31 @@ func (b *builder) skipLakeFiles(ctx context.Context, query string, d *derive.Der
 			files.keepLakeFiles(kept)
 		}
 	}
+}
+
+// scansOf returns what DuckDB pushes into the scans of a query; nil if that is unknown. It also returns the time of
+// the query's clocks.
+func (b *builder) scansOf(ctx context.Context, d *derive.Derivation) (_ bound.Scans, now int64) {
+	if d.ReadsClock {
+		now = b.clock()
+	}
+	plan, _ := b.queries.Optimized(ctx, &workpb.SqlStep{Query: d.Whole, Columns: d.BatchColumns, Tables: b.tablesIn(d.Whole), NowUnixMicros: now})
+	scans, _ := bound.ReadScans(plan)
+	return scans, now
+}
+
+// isInput reports whether the current query reads a planner's source as its input.
+func (b *builder) isInput(of *planner) bool {
+	return of == b.planner || b.input.table.GetName() == of.tableName
+}
+
+// selectionOf returns what the current query needs of a planner's source.
+func (b *builder) selectionOf(of *planner, scans bound.Scans, d *derive.Derivation) *workpb.Selection {
+	name, columns := of.tableName, of.columns
+	if b.isInput(of) {
+		name, columns = "batch", d.BatchColumns
+	}
+	return scans.Selection(name, columns, func(c *workpb.Column) bool { return format.Find(of.plan.GetColumns(), c.GetName()) != nil })
 }
 
 // lakesOfQuery returns the planners of the Delta and Iceberg tables that nothing reads but the current query.

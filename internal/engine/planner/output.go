@@ -147,7 +147,7 @@ func (b *builder) impliedFormat() pb.Format {
 		return cmp.Or(files.GetDefaultFormat(), pb.Format_FORMAT_CSV)
 	case formats.Of(f).InputOnly && source.FormatCalled(files.GetName()) == pb.Format_FORMAT_LINES:
 		return pb.Format_FORMAT_LINES
-	case formats.Of(f).InputOnly:
+	case formats.Of(f).InputOnly, b.database != nil && files.GetDefaultFormat() == pb.Format_FORMAT_UNSPECIFIED:
 		return pb.Format_FORMAT_PARQUET
 	default:
 		return f

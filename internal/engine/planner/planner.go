@@ -16,6 +16,7 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/pg"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -191,6 +192,8 @@ type planner struct {
 	lakes *lakes     // of the whole job
 	lake  *lakeFiles // nil unless the source is a Delta or Iceberg table
 
+	database *pg.Table // closed; nil unless the source is in PostgreSQL
+
 	replacesOutput bool // see wouldReplace
 
 	described   map[*workpb.Table]*planner            // the planners that have found the columns of tables
@@ -347,7 +350,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = errHeldBack
 	}
 	if err == nil {
-		err = cmp.Or(p.checkOptions(), b.draftCarried())
+		err = cmp.Or(p.checkOptions(), b.finishDatabases(), b.draftCarried())
 	}
 	if err == nil {
 		err = b.sink(ctx)
@@ -388,6 +391,9 @@ func (p *planner) reader() *source.Reader {
 func (p *planner) readSource(ctx context.Context) (err error) {
 	if p.spec.GetSource().GetKafka() != nil {
 		return p.readTopics(ctx)
+	}
+	if jobspec.ReadsPostgres(p.spec.GetSource()) {
+		return p.readDatabase(ctx)
 	}
 	if l, err := p.lakes.find(ctx, p.spec.GetSource(), p.source); err != nil {
 		return err

@@ -55,6 +55,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	b.skipLakeFiles(ctx, s.GetSql(), d)
+	b.selectFromDatabases(ctx, d)
 	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch && b.graph.source.readers == 1 { // otherwise each file has an answer or another reader
 		if err := b.leaveOut(ctx, d); err != nil {
 			return err
@@ -361,6 +362,9 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 		}
 		if b.readsProgramLines() && strings.Contains(refused.Message, "Referenced column") {
 			hint = "\nThis query gets the program's output as lines. If that is JSON or CSV, declare its columns, " + columnsHint
+		}
+		if strings.Contains(refused.Message, "VARCHAR") {
+			hint += b.textColumnHint(s.GetSql())
 		}
 		err = processor.Fatal("%s%s", refused.Message, hint)
 	}

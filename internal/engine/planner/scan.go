@@ -64,10 +64,10 @@ func (b *builder) placeScans(ctx context.Context) error {
 	b.addSelections(ctx)
 	replans := slices.ContainsFunc(b.stages, (*workpb.StagePlan).GetReplans)
 	scans := []*workpb.Scan{{Count: uint32(len(b.plan.GetFragments()))}}
-	for _, t := range b.tables {
+	for _, t := range slices.Concat(b.tables, b.copiedTables) {
 		fragments := t.GetFiles().GetFragments()
 		scanned := func(s *workpb.StagePlan) bool { return s.GetScan().GetTable().GetName() == t.GetName() }
-		if !slices.ContainsFunc(b.stages, scanned) && (!replans || t.GetOfStages()) {
+		if t.GetOfStages() || !slices.ContainsFunc(b.stages, scanned) && !replans {
 			continue
 		}
 		options := b.source
@@ -106,7 +106,8 @@ func (p *planner) index(ctx context.Context, r *source.Reader, files *workpb.Pla
 	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != workpb.CutRule_CUT_RULE_LATE {
 		dropCuts(fragments) // the job's size counts, and not the row groups
 	}
-	if p.planOnly || cut.GetRule() != workpb.CutRule_CUT_RULE_RECORDS || cut.GetWholeFiles() {
+	isDatabase := len(fragments) == 1 && fragments[0].GetPostgres() != nil
+	if byRecords := cut.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles(); p.planOnly || !byRecords || isDatabase {
 		return nil
 	}
 	return r.Index(ctx, fragments, cut.GetSize())

@@ -23,11 +23,15 @@ const (
 // addSideTables gives the job's named tables to the last step: a program, or a function that needs
 // their records.
 func (b *builder) addSideTables(ctx context.Context, records bool) error {
-	if err := b.listTables(ctx, b.named); err != nil {
+	named, err := b.withoutDatabases(b.named)
+	if err == nil {
+		err = b.listTables(ctx, named)
+	}
+	if err != nil {
 		return err
 	}
 	step := lastOf(b.current.GetSteps())
-	for _, t := range b.named {
+	for _, t := range named {
 		fragments := t.GetFiles().GetFragments()
 		size, many := total(fragments), len(fragments) > protocol.MaxInlineFiles
 		queried := slices.Contains(b.tables, t) || t.GetName() == b.plan.GetTable().GetName()

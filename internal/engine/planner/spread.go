@@ -37,6 +37,8 @@ const (
 func estimate(fragments []*workpb.Fragment) (bytes int64) {
 	for _, f := range fragments {
 		switch {
+		case f.GetPostgres() != nil:
+			bytes += f.GetSizeBytes()
 		case f.Place() == "":
 			bytes += 8 * min(f.GetExtent(), 1<<40)
 		case f.GetUnit() == workpb.Unit_UNIT_ROWS || jobspec.Compresses(f.GetCompression()):

@@ -87,6 +87,10 @@ type builder struct {
 	namedStage     int
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
+	// sourceCopy is the number of the stage that copies the source from PostgreSQL; 0 if there is none.
+	sourceCopy uint32
+	// copiedTables are the other tables that a stage copies from PostgreSQL. In `tables`, stored ones replace them.
+	copiedTables []*workpb.Table
 	// copies has the stages that only give a table a key, each with the key's SQL.
 	copies map[*workpb.StagePlan]string
 	// volatile are the queries that may give other rows each time.
@@ -138,6 +142,9 @@ func (p *planner) newBuilder() *builder {
 // build adds the steps of all the user's stages.
 func (p *planner) build(ctx context.Context) (b *builder, err error) {
 	b = p.newBuilder()
+	if err := b.copyDatabases(ctx); err != nil {
+		return nil, err
+	}
 	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {
 		return nil, err
 	}
@@ -244,7 +251,7 @@ func (b *builder) collect(reason string) {
 func (b *builder) makeOneBatch() {
 	stage := b.current
 	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
-	if stage.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS {
+	if in := stage.GetInput(); in == workpb.StageInput_STAGE_INPUT_PARTITIONS || in == workpb.StageInput_STAGE_INPUT_RECORDS {
 		stage.Input, stage.Partitions, stage.Reads[0].Mode = workpb.StageInput_STAGE_INPUT_COLLECT, 0, workpb.ReadMode_READ_MODE_ALL
 	}
 }

@@ -87,6 +87,12 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 		}
 		options := p.source
 		options.Uploads = p.deps.Uploads.Table(t)
+		if jobspec.ReadsPostgres(t.GetSource()) {
+			if err := p.listDatabase(ctx, t); err != nil {
+				return err
+			}
+			continue
+		}
 		if err := p.listLakeTable(ctx, t, options); err != nil {
 			return err // it names the table
 		} else if t.GetFiles() != nil {
@@ -209,7 +215,7 @@ func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Sourc
 	}
 	first := fragments[max(slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
 	shown := source.FormatCalled(first.GetPath())
-	if first.GetLake() != nil {
+	if first.GetLake() != nil || first.GetPostgres() != nil { // like Parquet, they take no options for text
 		shown = pb.Format_FORMAT_PARQUET
 	}
 	if formats.Of(shown).HasColumns() && src.GetFormat() == p.defaults.GetFormat() {

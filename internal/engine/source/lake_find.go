@@ -45,6 +45,8 @@ var metadataFile = regexp.MustCompile(`(^|/)metadata/v?[0-9][^/*]*\.metadata\.js
 func FindLake(ctx context.Context, src *pb.Source, o Options) (*Lake, error) {
 	if len(src.GetFiles()) != 1 {
 		return nil, checkNoLake(src)
+	} else if jobspec.ReadsPostgres(src) {
+		return nil, nil
 	}
 	l := &Lake{Format: src.GetFormat(), roots: o.Roots}
 	l.Name, l.Choices = location.CutChoices(src.GetFiles()[0])

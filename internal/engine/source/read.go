@@ -70,6 +70,10 @@ func (r *Reader) Parts(splits []*workpb.Split) []processor.Part {
 	parts := make([]processor.Part, len(splits))
 	same := &commonSchema{columns: r.input.Columns, several: len(splits) > 1}
 	for i, s := range splits {
+		if s.GetSource().GetPostgres() != nil {
+			parts[i] = r.databasePart(s.GetSource())
+			continue
+		}
 		parts[i] = r.part(s)
 		if formats.Of(r.input.Format).Binary() {
 			parts[i].Records = func(ctx context.Context) processor.Records { return r.records(ctx, s, same) }

@@ -94,12 +94,16 @@ func Below(src *pb.Source, entry string) string {
 func Served(src *pb.Source, in *roots.Roots) error {
 	for _, entry := range src.GetFiles() {
 		entry, _ = location.CutChoices(entry)
-		if err := in.Check(Below(src, entry)); err != nil && !location.IsCatalog(entry) { // its files are checked when they are opened
+		if err := in.Check(Below(src, entry)); err != nil && !namesServer(entry) {
 			return err
 		}
 	}
 	return nil
 }
+
+// namesServer reports whether an entry is a table that a catalog or a database serves. The rules for connections
+// apply to it, and the files of a catalog's table are checked when they are opened.
+func namesServer(entry string) bool { return location.IsCatalog(entry) || jobspec.IsPostgres(entry) }
 
 // escapeMeta quotes the characters that have a meaning in patterns.
 var escapeMeta = strings.NewReplacer(`*`, `\*`, `?`, `\?`, `[`, `\[`, `]`, `\]`, `{`, `\{`, `}`, `\}`, `\`, `\\`).Replace

@@ -1,3 +1,3 @@
-// Package tables tests Delta and Iceberg tables with the whole program, against the tables and the answers of
-// other readers and writers.
+// Package tables tests tables, databases and archives with the whole program, against the answers of other
+// readers and writers.
 package tables

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -293,13 +294,19 @@ func (s shop) cluster() {
 	s.refused("--data-root", submit("other?version=0")...)
 	s.refused("--allow-connect", submit(s.url("orders"))...)
 	s.start("name", append(worker, "--name", "allowed", "--allow-connect", s.catalog)...)
+	for !strings.Contains(s.millrace("workers"), "allowed") { // until it has joined, the other worker fails the job
+	}
 	s.gives("2 3 4", submit(s.url("orders"))...)
 	s.refused("--data-root", submit(s.url("facts"))...)
 }
 
 // start starts a server, and returns the keys and values that it prints, up to a key.
 func (u *user) start(last string, args ...string) map[string]string {
-	cmd, printed := u.command(args...), map[string]string{}
+	return u.startCommand(last, u.command(args...))
+}
+
+func (u *user) startCommand(last string, cmd *exec.Cmd) map[string]string {
+	printed := map[string]string{}
 	out, err := cmd.StdoutPipe()
 	u.check(err)
 	u.check(cmd.Start())
@@ -309,7 +316,7 @@ func (u *user) start(last string, args ...string) map[string]string {
 		printed[key] = value
 	}
 	if printed[last] == "" {
-		u.Fatalf("%q has ended without printing its %s", args, last)
+		u.Fatalf("%q has ended without printing its %s", cmd.Args[1:], last)
 	}
 	return printed
 }

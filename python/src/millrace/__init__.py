@@ -47,6 +47,7 @@ __all__ = [
     "read_json",
     "read_parquet",
     "read_splits",
+    "read_sql",
     "read_text",
     "sql",
     "ssh",
@@ -65,6 +66,7 @@ read_csv = _local.read_csv
 read_json = _local.read_json
 read_delta = read_deltalake = scan_delta = _local.read_delta
 read_iceberg = scan_iceberg = _local.read_iceberg
+read_sql = read_sql_table = read_sql_query = read_database_uri = _local.read_sql
 read_text = _local.read_text
 read_binary_files = _local.read_binary_files
 read_images = _local.read_images

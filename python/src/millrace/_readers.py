@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from datetime import date, datetime
 from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 from ._aliases import also
 from ._dataset import Dataset
@@ -137,6 +137,27 @@ class Readers:
         """
         source = getattr(source, "metadata_location", source)
         data = self.read(_snapshot_of(source, snapshot_id), format="iceberg", **options)
+        return data.select(columns) if columns else data
+
+    @also(query="sql", table_name="sql", con="conn", uri="conn", connection="conn", connection_factory="conn")
+    def read_sql(self, sql: str, conn: str, *, columns: Names | None = None, **options: Any) -> Dataset:
+        """Returns the rows of a table, a view or a query in PostgreSQL.
+
+        Args:
+            sql: A table's or a view's name, or a query. A cluster reads only tables and views.
+            conn: The database, as in `postgres://user@host/name`. The password comes from `PGPASSWORD` or
+                `~/.pgpass`.
+            columns: Selects columns.
+            **options: The job's options.
+        """
+        scheme, _, rest = conn.partition("://") if isinstance(conn, str) else ("", "", "")
+        if scheme.partition("+")[0] not in ("postgres", "postgresql"):
+            raise TypeError(
+                "read_sql takes the URL of a PostgreSQL database, as in 'postgres://user@host/name'; "
+                "read_splits reads other databases with their own drivers"
+            )
+        what = f"query={sql}" if len(sql.split()) > 1 else f"table={quote(sql)}"
+        data = self.read(f"postgres://{rest}{'&' if '?' in rest else '?'}{what}", **options)
         return data.select(columns) if columns else data
 
     @_reader

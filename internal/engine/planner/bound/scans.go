@@ -81,7 +81,7 @@ type filtered struct {
 
 // operators has the operators of conditions, by DuckDB's names.
 var operators = map[string]string{
-	"CONJUNCTION_AND": "AND", "CONJUNCTION_OR": "OR", "COMPARE_EQUAL": "=",
+	"CONJUNCTION_AND": "AND", "CONJUNCTION_OR": "OR", "COMPARE_EQUAL": "=", "COMPARE_NOTEQUAL": "<>",
 	"COMPARE_LESSTHAN": "<", "COMPARE_LESSTHANOREQUALTO": "<=", "COMPARE_GREATERTHAN": ">", "COMPARE_GREATERTHANOREQUALTO": ">=",
 	"IS_NULL": "IS NULL", "OPERATOR_IS_NULL": "IS NULL", "IS_NOT_NULL": "IS NOT NULL", "OPERATOR_IS_NOT_NULL": "IS NOT NULL",
 }
@@ -97,10 +97,7 @@ func (c *filtered) condition(filter object) *workpb.Condition {
 	case "IS_NULL", "IS_NOT_NULL":
 		return c.test(operators[kind], "")
 	case "EXPRESSION_FILTER":
-		e := field(filter, "expr")
-		if of := objects(e, "children"); text(e, "expression_class") == "BOUND_OPERATOR" && len(of) == 1 && text(of[0], "type") == "BOUND_REF" {
-			return c.test(operators[text(e, "type")], "")
-		}
+		return c.expression(field(filter, "expr"))
 	case "IN_FILTER":
 		for _, value := range objects(filter, "values") {
 			combined.Operator, combined.Operands = "OR", append(combined.Operands, c.comparison("=", value))
@@ -111,6 +108,21 @@ func (c *filtered) condition(filter object) *workpb.Condition {
 		}
 	}
 	return combined
+}
+
+// expression converts a BOOLEAN column, its negation, or a test for NULL.
+func (c *filtered) expression(e object) *workpb.Condition {
+	of := objects(e, "children")
+	ofColumn := text(e, "expression_class") == "BOUND_OPERATOR" && len(of) == 1 && text(of[0], "type") == "BOUND_REF"
+	switch kind := text(e, "type"); {
+	case kind == "BOUND_REF":
+		return c.test("=", "1")
+	case ofColumn && kind == "OPERATOR_NOT":
+		return c.test("=", "0")
+	case ofColumn:
+		return c.test(operators[kind], "")
+	}
+	return &workpb.Condition{}
 }
 
 func (c *filtered) comparison(operator string, constant object) *workpb.Condition {
@@ -133,6 +145,8 @@ func storedValue(v any) (string, bool) {
 	switch v := v.(type) {
 	case json.Number:
 		return v.String(), true
+	case bool:
+		return map[bool]string{false: "0", true: "1"}[v], true
 	case string: // decoding replaces invalid bytes
 		return v, len(v) <= longest && !strings.ContainsRune(v, utf8.RuneError)
 	case object: // the halves of 128 bits

@@ -107,7 +107,7 @@ var unsupported = func() map[string]string {
 			"to run another DuckDB, use --command",
 		"attach detach use import export": ", because a job has no database: export its tables as Parquet, and write FROM 'table.parquet'; " +
 			"name a Delta table as FROM 'folder', and one in an Iceberg catalog as FROM 'iceberg://HOST/NAMESPACE/TABLE'; " +
-			"to write to PostgreSQL, use --output 'postgres://user@host/database?table=name'",
+			"for PostgreSQL, write 'postgres://user@host/database?table=name' after FROM or --output",
 		"insert update delete merge truncate alter drop comment": ", because a query changes no table: write a SELECT, " +
 			"and save its result with COPY (…) TO 'file' or --output; --append adds it to a table, and --overwrite replaces the table's rows",
 		"optimize vacuum": ": remove the statement; compact and vacuum a table with Spark or deltalake",

@@ -8,6 +8,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/pg"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/note"
 )
@@ -21,7 +22,7 @@ func (s *session) flagIn(result []column) (int, error) {
 	if name == "" {
 		return -1, nil
 	}
-	at, err := match(namesOf(result), name)
+	at, err := pg.Match(namesOf(result), name)
 	switch {
 	case err != nil:
 		return -1, err

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/pg"
 )
 
 // maxFirstRefusals is how many rows a table may refuse before it has accepted any. More mean
@@ -166,7 +167,7 @@ func faultOfRow(err error) string {
 		return change.Error()
 	}
 	switch refusal, is := errors.AsType[*pgconn.PgError](err); {
-	case !is || !slices.Contains([]string{"22", "23", "54", "P0"}, errorClass(refusal)):
+	case !is || !slices.Contains([]string{"22", "23", "54", "P0"}, pg.ClassOf(refusal)):
 		return ""
 	case refusal.ConstraintName == keyNotNull:
 		return nullInKey

@@ -16,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5/pgproto3"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/tests/testservers"
@@ -188,5 +189,23 @@ func steadyCatalog(t *testing.T, to *Table) {
 	}
 	if first, second := versions("a"), versions("b"); first != second || first == "[]" {
 		t.Errorf("a commit has changed the temporary tables from %s to %s", first, second)
+	}
+}
+
+// The address 0.0.0.0 reaches this machine, but doesn't count as loopback.
+func withoutTLS(t *testing.T, db *Table) {
+	t.Setenv("DB", "granted")
+	address := fmt.Sprint("0.0.0.0:", db.conn.Config().Port)
+	for parameters, want := range map[string]string{"": "?tls=false", "?tls=false": "<nil>"} {
+		rules, err := network.Parse([]string{address + "=DB" + parameters})
+		check(t, err)
+		wantError(t, NewTable(rules, jobOf(&pb.PostgresSink{Url: "postgres://postgres@" + address + "/postgres", Table: "t"}, "")).Check(t.Context()), want)
+	}
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/pg"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
 )
@@ -40,7 +41,7 @@ func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, 
 		if isOtherResult && !isField || isThis(t.to.GetDelete()) || checkName(c.Name, "") != nil {
 			continue
 		}
-		switch at, err := match(namesOf(existing), c.Name); {
+		switch at, err := pg.Match(namesOf(existing), c.Name); {
 		case err != nil:
 			return nil, err
 		case at < 0:

@@ -1,12 +1,12 @@
 package postgres
 
 import (
-	"context"
 	"slices"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/millrace/millrace/internal/engine/pg"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/sqlname"
 )
@@ -25,46 +25,6 @@ func checkName(name, advice string) error {
 		return processor.Fatal("the name %q has a zero byte, which PostgreSQL can't store: %s", name, advice).OfTable()
 	}
 	return nil
-}
-
-// match returns the index of a name, or else of the only name that differs from it in case; -1 if there is none.
-func match(names []string, name string) (int, error) {
-	if at := slices.Index(names, name); at >= 0 {
-		return at, nil
-	}
-	similar := func(other string) bool { return sqlname.Equal(other, name) }
-	at := slices.IndexFunc(names, similar)
-	if next := slices.IndexFunc(names[at+1:], similar); next >= 0 {
-		return -1, processor.Fatal("the name %q could mean %q or %q in PostgreSQL: spell it as one of them", name, names[at], names[at+1+next]).OfTable()
-	}
-	return at, nil
-}
-
-// findTable gives the output table and its schema the spelling that they have in the database.
-func (s *session) findTable(ctx context.Context) error {
-	const tables = "SELECT relname FROM pg_class WHERE lower(relname::text COLLATE \"default\") = lower($1) AND relkind IN ('r', 'p', 'v', 'f') AND "
-	last := len(s.name) - 1
-	if last == 0 {
-		return s.respell(ctx, &s.name[last], tables+"pg_table_is_visible(oid)")
-	}
-	if err := s.respell(ctx, &s.name[last-1], `SELECT nspname FROM pg_namespace WHERE lower(nspname::text COLLATE "default") = lower($1)`); err != nil {
-		return err
-	}
-	return s.respell(ctx, &s.name[last], tables+"relnamespace = to_regnamespace($2)", quote(s.name[last-1]))
-}
-
-// respell replaces a name by its match in a query's answer. The name is the query's first argument.
-func (s *session) respell(ctx context.Context, name *string, query string, more ...any) error {
-	rows, _ := s.conn.Query(ctx, query, append([]any{*name}, more...)...) // rows has the error
-	names, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	if err != nil {
-		return describe("look for the table "+s.to.GetTable(), err)
-	}
-	at, err := match(names, *name)
-	if at >= 0 {
-		*name = names[at]
-	}
-	return err
 }
 
 // table returns the output table's quoted name.
@@ -99,7 +59,7 @@ func (s *session) destinationOf(result, table []column) (d destination, err erro
 		if err := checkName(c.Name, "rename the column with AS"); err != nil {
 			return d, err
 		}
-		at, err := match(names, c.Name)
+		at, err := pg.Match(names, c.Name)
 		if err != nil {
 			return d, err
 		} else if at < 0 {
@@ -126,7 +86,7 @@ func (s *session) lacks(first column, result, table []column) error {
 // keyIn finds the key among the columns of their owner: the result or the table.
 func (s *session) keyIn(columns []column, owner string) (key []column, err error) {
 	for _, name := range s.to.GetKey() {
-		at, err := match(namesOf(columns), name)
+		at, err := pg.Match(namesOf(columns), name)
 		if err != nil {
 			return nil, err
 		} else if at < 0 {

@@ -12,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/pg"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -39,8 +40,7 @@ type writer struct {
 
 // Begin starts an attempt's output, if this worker may reach the database.
 func (t *Table) Begin(ctx context.Context, worker, _ string, _ []*workpb.Split) (sink.Writer, error) {
-	_, err := configOf(t.rules, t.to.GetUrl())
-	return &writer{ctx: ctx, table: t, worker: worker, attempt: rand.Int64()}, err
+	return &writer{ctx: ctx, table: t, worker: worker, attempt: rand.Int64()}, pg.CheckURL(t.rules, t.to.GetUrl())
 }
 
 // OnNote implements sink.Noter.

@@ -1,13 +1,11 @@
-package postgres
+package pg
 
 import (
-	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 )
 
@@ -32,7 +30,7 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 			"me@db:5432/x": "granted", "me@db:5432,standby:5432/x?sslmode=require": "granted", "me@open:5432/x": "", "me:@open:5432/x": "",
 			"me@db:5432/x?host=open": "",
 		} {
-			config, err := configOf(rules, "postgres://"+url)
+			config, err := configOf(rules, "postgres://"+url, false)
 			check(t, err)
 			if config.Password != want || len(config.RuntimeParams) > 0 || want != "granted" && config.SSLCertMode != "disable" {
 				t.Errorf("%s: password %q, parameters %v, certificate %s", url, config.Password, config.RuntimeParams, config.SSLCertMode)
@@ -48,11 +46,11 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 		refused["db:5432/x?"+name+"="+passfile] = "only the parameters"
 	}
 	for url, want := range refused {
-		if _, err := configOf(rules, "postgres://me@"+url); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := configOf(rules, "postgres://me@"+url, false); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", url, err, want)
 		}
 	}
-	if config, err := configOf(nil, "postgres://me@anywhere/x"); err != nil || config.Password != "from-environment" {
+	if config, err := configOf(nil, "postgres://me@anywhere/x", false); err != nil || config.Password != "from-environment" {
 		t.Errorf("the user's own process ignores PGPASSWORD: %v", err)
 	}
 }
@@ -64,22 +62,11 @@ func TestPasswordsCrossTheNetworkOnlyWithTLS(t *testing.T) {
 		check(t, err)
 		host, _, _ := strings.Cut(rule, ":")
 		for _, mode := range []string{"prefer", "allow"} {
-			config, err := configOf(rules, "postgres://me@"+host+":5432/x?sslmode="+mode)
+			config, err := configOf(rules, "postgres://me@"+host+":5432/x?sslmode="+mode, false)
 			check(t, err)
 			if got := config.TLSConfig == nil || len(config.Fallbacks) > 0; got != mayBePlain {
 				t.Errorf("%s, sslmode=%s: a try without TLS: %v", rule, mode, got)
 			}
 		}
-	}
-}
-
-// The address 0.0.0.0 reaches this machine, but doesn't count as loopback.
-func withoutTLS(t *testing.T, db *Table) {
-	t.Setenv("DB", "granted")
-	address := fmt.Sprint("0.0.0.0:", db.conn.Config().Port)
-	for parameters, want := range map[string]string{"": "?tls=false", "?tls=false": "<nil>"} {
-		rules, err := network.Parse([]string{address + "=DB" + parameters})
-		check(t, err)
-		wantError(t, NewTable(rules, jobOf(&pb.PostgresSink{Url: "postgres://postgres@" + address + "/postgres", Table: "t"}, "")).Check(t.Context()), want)
 	}
 }

@@ -1,4 +1,4 @@
-package postgres
+package pg
 
 import (
 	"cmp"
@@ -20,9 +20,15 @@ var urlParameters = []string{
 
 const badURL = "the URL of PostgreSQL can't be read: write postgres://user@host:port/database?table=name"
 
+// CheckURL returns an error unless a worker may write to a database. It doesn't connect.
+func CheckURL(rules *network.Rules, url string) error {
+	_, err := configOf(rules, url, false)
+	return err
+}
+
 // configOf parses a job's URL. Without rules, PG* variables and ~/.pgpass apply as in
 // psql. With rules, the password comes only from the rule for its address.
-func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
+func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, error) {
 	if rules == nil {
 		config, err := pgx.ParseConfig(text)
 		if err != nil {
@@ -37,18 +43,21 @@ func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
 		return nil, processor.Fatal("%s; a worker accepts only the parameters %s", badURL, strings.Join(urlParameters, ", "))
 	}
 	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return !query.Has(name) })
-	return config, applyRules(rules, config)
+	return config, applyRules(rules, config, reads)
 }
 
 // applyRules checks every host that the driver may try, and gives them their common password and their certificates.
 // It drops the tries that would send the password without TLS, unless the operator allows them.
-func applyRules(rules *network.Rules, config *pgx.ConnConfig) error {
+func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error {
 	var first string
 	var tries []*pgconn.FallbackConfig
 	var refusal error
 	for i, try := range append([]*pgconn.FallbackConfig{{Host: config.Host, Port: config.Port, TLSConfig: config.TLSConfig}}, config.Fallbacks...) {
 		_, address := pgconn.NetworkAddress(try.Host, try.Port)
 		access, err := rules.Access(network.Postgres, address)
+		if err == nil && reads {
+			err = access.CheckReading()
+		}
 		if err == nil && try.TLSConfig != nil && access.HasCertificates() {
 			try.TLSConfig, err = access.TLS()
 		}
@@ -62,7 +71,7 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig) error {
 		if i == 0 {
 			first, config.Password = address, password
 		} else if password != config.Password {
-			return processor.Unable("sink.postgres.url names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
+			return processor.Unable("the URL of PostgreSQL names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
 		}
 		if _, refusal = access.Password(try.TLSConfig != nil); refusal == nil || password == "" {
 			tries = append(tries, try)

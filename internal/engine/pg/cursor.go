@@ -1,0 +1,188 @@
+package pg
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Transactions commit in another order than they take their IDs and times. So an incremental job first notes the
+// greatest value of its cursor column, and then the open transactions. Only those can still commit smaller values.
+// The job's reader waits for them, and takes its snapshot afterwards.
+
+// writersDeadline limits that wait. Tests shorten it.
+var writersDeadline = time.Minute
+
+// presentOf has the types of cursor columns. For a time, it has the latest present moment on earth: a value beyond
+// that would hide all rows until then.
+var presentOf = map[uint32]string{
+	pgtype.Int2OID: "", pgtype.Int4OID: "", pgtype.Int8OID: "", pgtype.TimestamptzOID: "now()",
+	pgtype.TimestampOID: "now() AT TIME ZONE INTERVAL '14 hours'", pgtype.DateOID: "now() AT TIME ZONE INTERVAL '14 hours'",
+}
+
+// candidate is a column that may be a cursor.
+type candidate struct {
+	Name     string
+	NotNull  bool
+	Serial   bool
+	InOrder  bool // its sequence gives ascending numbers to all sessions
+	Identity string
+}
+
+// FindCursor returns the cursor of an incremental job, without `after`.
+func (t *Table) FindCursor(ctx context.Context) (*workpb.Cursor, error) {
+	if t.Query != "" {
+		return nil, processor.Fatal("--incremental can't tell which rows of a query are new: name a table with ?table=, and filter it in the job's query")
+	}
+	found, err := t.chooseCursor(ctx)
+	if err != nil {
+		return nil, t.failed(err)
+	}
+	at := slices.IndexFunc(t.columns, func(c *column) bool { return c.stored == found.Name })
+	if at < 0 {
+		return nil, fmt.Errorf("the columns of %s have just changed", t.Name())
+	}
+	present, mayGrow := presentOf[t.columns[at].Element]
+	switch {
+	case !mayGrow || t.columns[at].Dimensions > 0:
+		return nil, processor.Fatal("the cursor %q of %s has the type %s: choose a column of integers, dates or timestamps", found.Name, t.Name(), t.columns[at].Name)
+	case !found.NotNull:
+		return nil, processor.Fatal("the cursor %q of %s allows NULL, and no later run would read such rows: choose a NOT NULL column of a table", found.Name, t.Name())
+	case found.Serial && !found.InOrder:
+		return nil, processor.Fatal("the sequence of %q in %s gives its numbers out of order: alter it to CACHE 1 NO CYCLE with a positive increment, or choose another column with &cursor=", found.Name, t.Name())
+	}
+	query := fmt.Sprintf("SELECT coalesce(max(%s)::text, ''), pg_is_in_recovery() FROM %s", quote(found.Name), t.from)
+	if present != "" {
+		query += fmt.Sprintf(" WHERE %s <= %s", quote(found.Name), present)
+	}
+	cursor, isStandby := &workpb.Cursor{Column: found.Name, Serial: found.Serial, Identity: found.Identity}, false
+	if err := t.conn.QueryRow(ctx, query).Scan(&cursor.Until, &isStandby); err != nil {
+		return nil, t.failed(err)
+	}
+	if isStandby {
+		return nil, processor.Fatal("--incremental must see which transactions are open, and a standby doesn't show them: connect to the primary")
+	}
+	open, err := t.writers(ctx, cursor)
+	if err != nil {
+		return nil, t.failed(err)
+	}
+	for _, w := range open {
+		cursor.Writers = append(cursor.Writers, w.ID)
+	}
+	return cursor, nil
+}
+
+// chooseCursor returns the column that the URL names, or else the only serial one.
+func (t *Table) chooseCursor(ctx context.Context) (candidate, error) {
+	rows, _ := t.conn.Query(ctx, `
+		SELECT attname, attnotnull, seqrelid IS NOT NULL, coalesce(seqincrement > 0 AND seqcache = 1 AND NOT seqcycle, false),
+			concat_ws(' ', (SELECT oid FROM pg_database WHERE datname = current_database()), attrelid, attnum, pg_relation_filenode(seqrelid))
+		FROM pg_attribute LEFT JOIN pg_sequence ON seqrelid = pg_get_serial_sequence($1, attname)::regclass
+		WHERE attrelid = $1::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum`, t.from) // rows has the error
+	all, err := pgx.CollectRows(rows, pgx.RowToStructByPos[candidate])
+	if err != nil {
+		return candidate{}, err
+	}
+	if t.Cursor == "" {
+		if all = slices.DeleteFunc(all, func(c candidate) bool { return !c.Serial }); len(all) != 1 {
+			return candidate{}, processor.Fatal("--incremental needs a NOT NULL column of %s that only grows: name it in the URL, as in &cursor=updated_at", t.Name())
+		}
+		return all[0], nil
+	}
+	var names []string
+	for _, c := range all {
+		names = append(names, c.Name)
+	}
+	at, err := Match(names, t.Cursor)
+	if err != nil || at >= 0 {
+		return all[max(at, 0)], err
+	}
+	return candidate{}, processor.Fatal("%s has no column %q for the cursor; it has %.500s", t.Name(), t.Cursor, strings.Join(names, ", "))
+}
+
+// Compare compares the end of a cursor's range with its start: -1, 0 or 1. Neither may be empty.
+func (t *Table) Compare(ctx context.Context, cursor *workpb.Cursor) (order int, err error) {
+	c := t.columns[slices.IndexFunc(t.columns, func(c *column) bool { return c.stored == cursor.GetColumn() })]
+	query := fmt.Sprintf("SELECT ($1::%s > $2::%[1]s)::int - ($1::%[1]s < $2::%[1]s)::int", c.kind.typ) // PostgreSQL knows these names too
+	if err := t.conn.QueryRow(ctx, query, cursor.GetUntil(), cursor.GetAfter()).Scan(&order); err != nil {
+		return 0, t.failed(err)
+	}
+	return order, nil
+}
+
+// writer is an open transaction.
+type writer struct {
+	ID      string
+	Process int // 0 if it is prepared for a commit in two phases
+}
+
+// A transaction that has taken a serial number holds a lock on the sequence or the table. One that has only read
+// the clock may hold any lock, or just that on its own ID.
+const (
+	serialWriters = `SELECT DISTINCT virtualtransaction, coalesce(pid, 0) FROM pg_locks
+		WHERE mode = 'RowExclusiveLock' AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+		AND relation IN (SELECT relid FROM pg_partition_tree($1::regclass) UNION VALUES ($1::regclass), (pg_get_serial_sequence($1::text, $2)::regclass))`
+	allWriters = `SELECT virtualtransaction, pid FROM pg_locks JOIN pg_stat_activity USING (pid)
+		WHERE locktype = 'virtualxid' AND mode = 'ExclusiveLock' AND datname = current_database() AND usesysid IS NOT NULL AND pid <> pg_backend_pid()
+		UNION SELECT transaction::text, 0 FROM pg_prepared_xacts WHERE database = current_database()`
+)
+
+func (t *Table) writers(ctx context.Context, cursor *workpb.Cursor) ([]writer, error) {
+	query, args := allWriters, []any(nil)
+	if cursor.GetSerial() {
+		query, args = serialWriters, []any{t.from, cursor.GetColumn()}
+	}
+	rows, _ := t.conn.Query(ctx, query, args...) // rows has the error
+	return pgx.CollectRows(rows, pgx.RowToStructByPos[writer])
+}
+
+// awaitWriters returns when the transactions have ended that may add rows within a cursor's range. The cursor may be nil.
+func (t *Table) awaitWriters(ctx context.Context, cursor *workpb.Cursor, tell func(*pb.Note)) error {
+	if len(cursor.GetWriters()) == 0 {
+		return nil
+	}
+	const worthANote, longestPause = time.Second, 500 * time.Millisecond
+	open, err := t.writers(ctx, cursor)
+	open = slices.DeleteFunc(open, func(w writer) bool { return w.Process != 0 && !slices.Contains(cursor.GetWriters(), w.ID) })
+	for started, pause := time.Now(), time.Millisecond; err == nil && len(open) > 0; pause = min(2*pause, longestPause) {
+		switch waited := time.Since(started); {
+		case waited > writersDeadline:
+			return processor.Fatal("open transactions in PostgreSQL may still add rows to %s, and have not ended in %v: %s; run the job again when they have",
+				t.Table, writersDeadline, describeWriters(open))
+		case waited > worthANote && tell != nil:
+			tell(note.WaitingForTransactions.New("limit", writersDeadline.String(), "table", t.Table, "transactions", describeWriters(open)))
+			tell = nil
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		var now []writer
+		now, err = t.writers(ctx, cursor)
+		mayBePrepared := slices.ContainsFunc(open, func(w writer) bool { return w.Process != 0 }) // and then have another ID
+		open = slices.DeleteFunc(now, func(w writer) bool { return !slices.Contains(open, w) && (w.Process != 0 || !mayBePrepared) })
+	}
+	return err
+}
+
+func describeWriters(open []writer) string {
+	first := fmt.Sprintf("that of the process %d (see pg_stat_activity)", open[0].Process)
+	if open[0].Process == 0 {
+		first = "a prepared one (see pg_prepared_xacts)"
+	}
+	if len(open) > 1 {
+		return fmt.Sprintf("%s, and %d more", first, len(open)-1)
+	}
+	return first
+}

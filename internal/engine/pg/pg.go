@@ -1,0 +1,132 @@
+// Package pg connects to PostgreSQL, and reads its tables, views and queries as Arrow records. Package
+// sink/postgres writes to them.
+//
+// A snapshot ends with its connection, and no lease lasts for a whole job. So one batch reads a whole table. It
+// shares its snapshot between several connections, and a retry starts again with a new one.
+package pg
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// connectTimeout applies unless the URL has its own.
+const connectTimeout = 10 * time.Second
+
+// Connect opens a connection for writing, in a time zone.
+func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*pgx.Conn, error) {
+	config, err := configOf(rules, url, false)
+	if err != nil {
+		return nil, err
+	}
+	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return sqlname.Equal(name, "timezone") })
+	config.RuntimeParams["timezone"] = zone // poolers pass it on
+	return connect(ctx, rules, config)
+}
+
+func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) (*pgx.Conn, error) {
+	config = config.Copy()
+	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
+	config.RuntimeParams["client_encoding"] = "UTF8"
+	config.DefaultQueryExecMode = pgx.QueryExecModeExec // poolers don't support prepared statements
+	conn, err := pgx.ConnectConfig(ctx, config)
+	if err != nil {
+		if rules != nil && lacksTLS(err) {
+			return nil, processor.Unable("PostgreSQL at %s has no TLS: turn it on, or let the worker send its password unencrypted with --allow-connect 'HOST:PORT=VARIABLE?tls=false'", config.Host)
+		}
+		return nil, Describe("connect to PostgreSQL", err)
+	}
+	// Without keepalives, the locks of a worker whose machine has died would stay for hours.
+	_, _ = conn.Exec(ctx, "SELECT set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)")
+	// With other settings, a value's text could mean another value.
+	if _, err := conn.Exec(ctx, "SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; SET array_nulls = on"); err != nil {
+		conn.Close(context.Background())
+		return nil, Describe("connect to PostgreSQL", err)
+	}
+	return conn, nil
+}
+
+// lacksTLS reports whether the driver's last try has found a server without TLS. Its error has a line for each try.
+func lacksTLS(err error) bool { return strings.HasSuffix(err.Error(), "server refused TLS connection") }
+
+// fatalClasses are the SQLSTATE classes that a retry can't fix: unsupported features, subqueries with too many rows,
+// bad data, constraints, logins, unknown databases and schemas, syntax, limits, and triggers' exceptions.
+var fatalClasses = []string{"0A", "21", "22", "23", "28", "3D", "3F", "42", "54", "P0"}
+
+// IsFatal reports whether a retry would meet an error again.
+func IsFatal(err *pgconn.PgError) bool { return slices.Contains(fatalClasses, ClassOf(err)) }
+
+// ClassOf returns the first two characters of an error's SQLSTATE.
+func ClassOf(err *pgconn.PgError) string { return err.Code[:min(2, len(err.Code))] }
+
+// Describe describes an error on one line, and makes it fatal if a retry can't help. What is the action that has failed.
+func Describe(what string, err error) error {
+	if failure, is := errors.AsType[*processor.Failure](err); is {
+		return failure
+	}
+	switch of, is := errors.AsType[*pgconn.PgError](err); {
+	case !is || !IsFatal(of):
+		lines := slices.Compact(strings.Split(err.Error(), "\n")) // the driver tries each host with and without TLS
+		return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(strings.Join(lines, " ")), " "))
+	case of.Code == "28P01":
+		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE", what, of.Message)
+	case of.Detail != "":
+		return processor.Fatal("%s: %s (%s)", what, of.Message, of.Detail)
+	default:
+		return processor.Fatal("%s: %s", what, of.Message)
+	}
+}
+
+// Match returns the index of a name, or else of the only name that differs from it in case; -1 if there is none.
+func Match(names []string, name string) (int, error) {
+	if at := slices.Index(names, name); at >= 0 {
+		return at, nil
+	}
+	similar := func(other string) bool { return sqlname.Equal(other, name) }
+	at := slices.IndexFunc(names, similar)
+	if next := slices.IndexFunc(names[at+1:], similar); next >= 0 {
+		return -1, processor.Fatal("the name %q could mean %q or %q in PostgreSQL: spell it as one of them", name, names[at], names[at+1+next]).OfTable()
+	}
+	return at, nil
+}
+
+// Find gives a table and its schema the spelling that they have in the database. It leaves unknown names unchanged.
+func Find(ctx context.Context, conn *pgx.Conn, table string) (pgx.Identifier, error) {
+	const tables = `SELECT relname FROM pg_class WHERE lower(relname::text COLLATE "default") = lower($1) AND relkind IN ('r', 'p', 'v', 'm', 'f') AND `
+	respell := func(name *string, query string, more ...any) error {
+		rows, _ := conn.Query(ctx, query, append([]any{*name}, more...)...) // rows has the error
+		names, err := pgx.CollectRows(rows, pgx.RowTo[string])
+		if err != nil {
+			return Describe("look for the table "+table, err)
+		}
+		at, err := Match(names, *name)
+		if at >= 0 {
+			*name = names[at]
+		}
+		return err
+	}
+	name := pgx.Identifier(strings.Split(table, "."))
+	last := len(name) - 1
+	if last == 0 {
+		return name, respell(&name[last], tables+"pg_table_is_visible(oid)")
+	}
+	if err := respell(&name[last-1], `SELECT nspname FROM pg_namespace WHERE lower(nspname::text COLLATE "default") = lower($1)`); err != nil {
+		return name, err
+	}
+	return name, respell(&name[last], tables+"relnamespace = to_regnamespace($2)", quote(name[last-1]))
+}
+
+func quote(name string) string { return pgx.Identifier{name}.Sanitize() }

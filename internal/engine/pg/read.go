@@ -1,0 +1,253 @@
+package pg
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"runtime"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/jackc/pgx/v5"
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// maxConnections limits the load that one job puts on a database.
+	maxConnections = 8
+	// rangePages is the number of pages that one query reads. They usually have 8 KiB each.
+	rangePages = 2048
+	// A record batch ends after batchRows rows, or batchBytes bytes.
+	batchRows, batchBytes = 32 << 10, 4 << 20
+
+	begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+)
+
+// Read yields the wanted rows of one snapshot, in the planned columns. A view's or a query's rows keep their order.
+// Tell takes notes, and may be nil. A table can be read only once.
+func (t *Table) Read(ctx context.Context, planned []*workpb.Column, wanted *workpb.PostgresRead, tell func(*pb.Note)) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		s := &scan{Table: t, schema: format.SchemaOf(planned), batches: make(chan arrow.RecordBatch)}
+		var err error
+		go func() {
+			defer close(s.batches)
+			if err = t.awaitWriters(ctx, wanted.GetCursor(), tell); err == nil {
+				err = s.run(ctx, planned, wanted)
+			}
+		}()
+		wantsMore := true
+		for batch := range s.batches {
+			if wantsMore = wantsMore && yield(batch, nil); !wantsMore {
+				cancel()
+			}
+		}
+		if wantsMore && err != nil {
+			yield(nil, cmp.Or(ctx.Err(), t.failed(err)))
+		}
+	}
+}
+
+// scan is one reading of a table.
+type scan struct {
+	*Table
+	*statement
+	schema  *arrow.Schema
+	batches chan arrow.RecordBatch
+	ranges  int64        // of pages; 1 if one query reads all rows
+	taken   atomic.Int64 // of ranges
+}
+
+func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb.PostgresRead) (err error) {
+	mayLock, pages := s.layout(ctx)
+	start := begin
+	if mayLock { // before the snapshot, in which a table that is rewritten later would look empty
+		start += "; LOCK TABLE " + s.from + " IN ACCESS SHARE MODE"
+	}
+	if _, err := s.conn.Exec(ctx, start); err != nil {
+		return err
+	}
+	if s.columns, err = s.describe(ctx); err != nil {
+		return err
+	}
+	sameColumn := func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }
+	if !slices.EqualFunc(planned, s.Columns(), sameColumn) {
+		return processor.Fatal("the columns of %s have changed since the job was planned: start a new job", s.Name())
+	}
+	s.statement, s.ranges = s.newStatement(wanted), max((pages+rangePages-1)/rangePages, 1)
+	if err := s.preferIndex(ctx); err != nil {
+		return err
+	}
+	if err := s.send(ctx, processor.None(s.schema)); err != nil {
+		return err
+	}
+	return s.readAll(ctx)
+}
+
+// layout reports whether the user may lock the table. If it can be read in ranges of pages, it also returns the
+// pages of its largest partition. That takes PostgreSQL 14, and rows that lie in the database's own heap.
+func (t *Table) layout(ctx context.Context) (mayLock bool, pages int64) {
+	if t.Query != "" {
+		return false, 0
+	}
+	// After an error, as from another database with PostgreSQL's protocol, one query reads all rows.
+	_ = t.conn.QueryRow(ctx, `
+		SELECT c.relkind IN ('r', 'p', 'v') AND has_table_privilege(c.oid, 'SELECT'), (
+			SELECT CASE WHEN current_setting('server_version_num')::int >= 140000 AND bool_and(am.amname IS NOT DISTINCT FROM 'heap' AND NOT p.relhassubclass)
+				THEN max(pg_relation_size(p.oid)) / current_setting('block_size')::int ELSE 0 END
+			FROM pg_class p LEFT JOIN pg_am am ON am.oid = p.relam
+			WHERE p.oid IN (SELECT relid FROM pg_partition_tree(c.oid) WHERE isleaf UNION SELECT c.oid WHERE c.relkind <> 'p'))
+		FROM pg_class c WHERE c.oid = $1::regclass`, t.from).Scan(&mayLock, &pages)
+	if !mayLock { // see help
+		return false, 0
+	}
+	return true, pages
+}
+
+// preferIndex lets one query read all rows if an index finds them. Each range would search that index again.
+func (s *scan) preferIndex(ctx context.Context) error {
+	if s.ranges == 1 || len(s.conditions) == 0 {
+		return nil
+	}
+	plan, err := s.explain(ctx, s.statement, s.sql())
+	if strings.Contains(plan, "Index Cond:") {
+		s.ranges = 1
+	}
+	return err
+}
+
+// snapshotID matches the name of an exported snapshot.
+var snapshotID = regexp.MustCompile(`^[0-9A-F-]+$`)
+
+// readAll reads all ranges, with more connections if there are several.
+func (s *scan) readAll(ctx context.Context) error {
+	all, ctx := errgroup.WithContext(ctx)
+	joining, stopJoining := context.WithCancel(ctx)
+	if helpers := min(s.ranges, int64(runtime.GOMAXPROCS(0)), maxConnections) - 1; helpers > 0 {
+		var snapshot string
+		if err := s.conn.QueryRow(ctx, "SELECT pg_export_snapshot()").Scan(&snapshot); err != nil || !snapshotID.MatchString(snapshot) {
+			stopJoining()
+			return cmp.Or(err, errMalformed)
+		}
+		for range helpers {
+			all.Go(func() error { return s.help(ctx, joining, snapshot) })
+		}
+	}
+	all.Go(func() error {
+		defer stopJoining()
+		return s.readRanges(ctx, s.conn)
+	})
+	return all.Wait()
+}
+
+// help reads ranges on a new connection. If that can't join the snapshot, the others do its work. It doesn't wait
+// for its lock: it could queue behind an ALTER TABLE that waits for the first connection, and none would go on.
+func (s *scan) help(ctx, joining context.Context, snapshot string) error {
+	conn, err := connect(joining, s.rules, s.config)
+	if err != nil {
+		return nil
+	}
+	defer conn.Close(context.Background())
+	if _, err := conn.Exec(joining, fmt.Sprintf("%s; SET TRANSACTION SNAPSHOT '%s'; LOCK TABLE %s IN ACCESS SHARE MODE NOWAIT", begin, snapshot, s.from)); err != nil {
+		return nil
+	}
+	return s.readRanges(ctx, conn)
+}
+
+// readRanges reads ranges until none is left. The first and the last are open, so the number of pages need not be exact.
+func (s *scan) readRanges(ctx context.Context, conn *pgx.Conn) error {
+	rows := s.newRows()
+	for n := s.taken.Add(1); n <= s.ranges; n = s.taken.Add(1) {
+		var pages []string
+		if n > 1 {
+			pages = append(pages, fmt.Sprintf("ctid >= '(%d,0)'", (n-1)*rangePages))
+		}
+		if n < s.ranges {
+			pages = append(pages, fmt.Sprintf("ctid < '(%d,0)'", n*rangePages))
+		}
+		// An early return leaves the result unread, and the connection is closed.
+		result := conn.PgConn().ExecParams(ctx, s.sql(pages...), s.values, s.types, nil, s.formats)
+		for result.NextRow() {
+			if err := rows.add(ctx, result.Values()); err != nil {
+				return err
+			}
+		}
+		if _, err := result.Close(); err != nil {
+			return err
+		}
+	}
+	return rows.flush(ctx)
+}
+
+func (s *scan) send(ctx context.Context, batch arrow.RecordBatch) error {
+	select {
+	case s.batches <- batch:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// rows collects the next record batch of one connection.
+type rows struct {
+	*scan
+	builders     []array.Builder // one for each selected column
+	count, bytes int
+}
+
+func (s *scan) newRows() *rows {
+	r := &rows{scan: s}
+	for _, i := range s.selected {
+		r.builders = append(r.builders, array.NewBuilder(memory.DefaultAllocator, s.schema.Field(i).Type))
+	}
+	return r
+}
+
+func (r *rows) add(ctx context.Context, values [][]byte) error {
+	if len(values) != len(r.builders) {
+		return errMalformed
+	}
+	for i, value := range values {
+		c := r.columns[r.selected[i]]
+		if err := c.appendValue(r.builders[i], value); err != nil {
+			return processor.Fatal("the column %q of %s has %v: leave the column out, or read it as text through a view or ?query=, as in %s::text",
+				c.name, r.Name(), err, quote(c.name))
+		}
+		r.bytes += len(value)
+	}
+	if r.count++; r.count < batchRows && r.bytes < batchBytes {
+		return nil
+	}
+	return r.flush(ctx)
+}
+
+// flush sends the rows. The columns that were not selected are NULL.
+func (r *rows) flush(ctx context.Context) error {
+	if r.count == 0 {
+		return nil
+	}
+	columns := make([]arrow.Array, r.schema.NumFields())
+	for i, b := range r.builders {
+		columns[r.selected[i]] = b.NewArray()
+		b.Reserve(r.count)
+	}
+	for i, column := range columns {
+		if column == nil {
+			columns[i] = array.MakeArrayOfNull(memory.DefaultAllocator, r.schema.Field(i).Type, r.count)
+		}
+	}
+	batch := array.NewRecordBatch(r.schema, columns, int64(r.count))
+	r.count, r.bytes = 0, 0
+	return r.send(ctx, batch)
+}

@@ -1,0 +1,236 @@
+package pg
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/jackc/pgx/v5"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/testservers"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// database is a test's own database, with one connection.
+type database struct {
+	*testing.T
+	url  string
+	conn *pgx.Conn
+}
+
+func TestReading(t *testing.T) {
+	longtest.Skip(t)
+	server, err := testservers.Postgres()
+	if errors.Is(err, testservers.ErrMissing) {
+		t.Skipf("SKIPPED: %v", err)
+	}
+	check(t, err)
+	defer server.Close()
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2))
+	url := "postgres://postgres@" + server.Address + "/"
+	first := database{T: t, url: url + "postgres"}.connect()
+	for name, test := range map[string]func(database){
+		"one_snapshot": oneSnapshot, "waiting_alter": waitingAlter, "changed_columns": changedColumns, "odd_values": oddValues,
+		"late_commits": lateCommits, "wrong_cursors": wrongCursors,
+	} {
+		t.Run(name, func(t *testing.T) {
+			first.exec("CREATE DATABASE " + name)
+			test(database{T: t, url: url + name}.connect())
+		})
+	}
+}
+
+// connect returns the same database with a new connection.
+func (d database) connect() database {
+	conn, err := pgx.Connect(d.Context(), d.url)
+	check(d.T, err)
+	d.Cleanup(func() { conn.Close(context.Background()) })
+	return database{d.T, d.url, conn}
+}
+
+func (d database) exec(statements string) {
+	d.Helper()
+	_, err := d.conn.Exec(d.Context(), statements)
+	check(d.T, err)
+}
+
+// await returns when a query has a row.
+func (d database) await(query string) {
+	for found := false; !found; {
+		check(d.T, d.conn.QueryRow(d.Context(), "SELECT EXISTS ("+query+")").Scan(&found))
+	}
+}
+
+func (d database) open(parameters string) *Table {
+	d.Helper()
+	t, err := Open(d.Context(), nil, jobspec.ParsePostgresInput(d.url+"?"+parameters))
+	check(d.T, err)
+	d.Cleanup(t.Close)
+	return t
+}
+
+// sum reads a table, and returns the number of rows and the sum of their first column. It calls between after the
+// snapshot is taken, and before any row is read.
+func (d database) sum(t *Table, cursor *workpb.Cursor, tell func(*pb.Note), between func(batch int)) (string, error) {
+	defer t.Close()
+	rows, sum, n := 0, 0, 0
+	for batch, err := range t.Read(d.Context(), t.Columns(), &workpb.PostgresRead{Cursor: cursor}, tell) {
+		if err != nil {
+			return "", err
+		}
+		if between != nil {
+			between(n)
+		}
+		for _, id := range batch.Column(0).(*array.Int32).Int32Values() {
+			rows, sum = rows+1, sum+int(id)
+		}
+		n++
+	}
+	return fmt.Sprint(rows, " ", sum), nil
+}
+
+func (d database) want(got string, err error, want string) {
+	d.Helper()
+	if err != nil {
+		got = err.Error()
+	}
+	if !strings.Contains(got, want) {
+		d.Errorf("got %q, want %q", got, want)
+	}
+}
+
+// large makes a table t of three ranges in its larger partition, with one row on each page.
+const large = `
+	CREATE TABLE t (id int, text text) PARTITION BY RANGE (id);
+	CREATE TABLE small PARTITION OF t FOR VALUES FROM (0) TO (11);
+	CREATE UNLOGGED TABLE big PARTITION OF t FOR VALUES FROM (11) TO (99999) WITH (fillfactor = 10);
+	INSERT INTO t SELECT i, repeat('x', 1900) FROM generate_series(1, 5000) i`
+
+func oneSnapshot(d database) {
+	d.exec(large)
+	got, err := d.sum(d.open("table=t"), nil, nil, func(batch int) {
+		if batch == 0 { // each connection now stops at its first record batch
+			d.exec("UPDATE t SET id = id + 10000 WHERE id % 2 = 0; DELETE FROM t WHERE id % 3 = 0")
+			d.await("SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT \"id\"%ctid%' HAVING count(*) = 2")
+		}
+	})
+	d.want(got, err, "5000 12502500")
+
+	// A connection that joins the snapshot after a change must not see it.
+	t := d.open("table=small")
+	d.exec("TRUNCATE t; INSERT INTO t VALUES (1)")
+	var snapshot string
+	_, err = t.conn.Exec(d.Context(), begin)
+	check(d.T, errors.Join(err, t.conn.QueryRow(d.Context(), "SELECT pg_export_snapshot()").Scan(&snapshot)))
+	d.exec("INSERT INTO t VALUES (2)")
+	s := &scan{Table: t, statement: t.newStatement(nil), schema: format.SchemaOf(t.Columns()), batches: make(chan arrow.RecordBatch, 1), ranges: 1}
+	check(d.T, s.help(d.Context(), d.Context(), snapshot))
+	d.want(fmt.Sprint((<-s.batches).Column(0)), nil, "[1]")
+}
+
+// waitingAlter lets a statement wait for the first connection's lock before another connection asks for its own.
+func waitingAlter(d database) {
+	d.exec(large)
+	t, other, done := d.open("table=t"), d.connect(), make(chan error, 1)
+	_, err := t.conn.Exec(d.Context(), begin+"; LOCK TABLE t IN ACCESS SHARE MODE")
+	check(d.T, err)
+	go func() { _, err := other.conn.Exec(d.Context(), "TRUNCATE t"); done <- err }()
+	d.await("SELECT FROM pg_locks WHERE NOT granted")
+	got, err := d.sum(t, nil, nil, nil)
+	d.want(got, err, "5000 12502500")
+	check(d.T, <-done)
+}
+
+func changedColumns(d database) {
+	d.exec("CREATE TABLE t (id int, price numeric(5, 2))")
+	t := d.open("table=t")
+	d.exec("ALTER TABLE t ALTER price TYPE numeric(5, 3)")
+	got, err := d.sum(t, nil, nil, nil)
+	d.want(got, err, "have changed since the job was planned")
+}
+
+func oddValues(d database) {
+	for value, want := range map[string]string{
+		"'NaN'::numeric(5, 2)": "NaN", "'{{1}}'::int[]": "2 dimensions", "'[0:1]={1,2}'::int[]": "first index is 0",
+		"'294270-01-01'::timestamp": "after the year", "'3000000 hours'::interval": "million hours",
+	} {
+		got, err := d.sum(d.open("query=SELECT 1, "+value+" AS odd"), nil, nil, nil)
+		d.want(got, err, want)
+		d.want(got, err, `the column "odd"`)
+	}
+	d.exec("CREATE SEQUENCE s")
+	got, err := d.sum(d.open("query=SELECT nextval('s')::int"), nil, nil, nil)
+	d.want(got, err, "read-only transaction")
+	_, err = Open(d.Context(), nil, jobspec.PostgresInput{URL: d.url, Query: "SELECT 1) q; COMMIT; DROP SEQUENCE s; SELECT (1"})
+	d.want("", err, "multiple commands")
+}
+
+// lateCommits commits a row after a job has noted a greater value.
+func lateCommits(d database) {
+	defer func(usual time.Duration) { writersDeadline = usual }(writersDeadline)
+	d.exec("CREATE TABLE t (id serial, at timestamptz NOT NULL DEFAULT now())")
+	for _, test := range []struct{ parameters, before, after string }{
+		{"table=t", "BEGIN; INSERT INTO t DEFAULT VALUES", "COMMIT"},
+		{"table=t", "BEGIN; SELECT nextval('t_id_seq')", "INSERT INTO t VALUES (1); COMMIT"},
+		{"table=t&cursor=AT", "BEGIN; SELECT now()", "INSERT INTO t VALUES (1); COMMIT"},
+	} {
+		d.exec("TRUNCATE t RESTART IDENTITY")
+		late := d.connect()
+		late.exec(test.before)
+		d.exec("INSERT INTO t VALUES (2)")
+		cursor, err := d.open(test.parameters).FindCursor(d.Context())
+		check(d.T, err)
+
+		writersDeadline = 0
+		got, err := d.sum(d.open(test.parameters), cursor, nil, nil)
+		d.want(got, err, fmt.Sprint("the process ", late.conn.PgConn().PID()))
+
+		writersDeadline = time.Hour
+		younger := d.connect()
+		younger.exec("BEGIN; INSERT INTO t VALUES (100)") // the job doesn't wait for it
+		got, err = d.sum(d.open(test.parameters), cursor, func(n *pb.Note) {
+			if _, err := late.conn.Exec(d.Context(), test.after); err != nil || !note.WaitingForTransactions.Is(n) {
+				d.Error(err, n)
+			}
+		}, nil)
+		d.want(got, err, "2 3")
+		younger.exec("ROLLBACK")
+	}
+}
+
+func wrongCursors(d database) {
+	d.exec(`CREATE TABLE t (a serial, b int GENERATED ALWAYS AS IDENTITY (CACHE 10), c int, d text NOT NULL); CREATE VIEW v AS TABLE t`)
+	for parameters, want := range map[string]string{
+		"table=t": "name it in the URL", "table=t&cursor=b": "out of order", "table=t&cursor=c": "allows NULL", "table=t&cursor=d": "has the type text",
+		"table=t&cursor=e": "no column", "table=v&cursor=a": "allows NULL", "query=TABLE t": "rows of a query",
+	} {
+		_, err := d.open(parameters).FindCursor(d.Context())
+		d.want("", err, want)
+	}
+}
+
+// FuzzValues gives each type a hostile server's bytes.
+func FuzzValues(f *testing.F) {
+	f.Add(uint32(numericOID), uint8(0), []byte("\x00\x01\x00\x00\x00\x00\x00\x02\x00\x07"))
+	f.Add(uint32(23), uint8(1), []byte("\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x17\x00\x00\x00\x01\x00\x00\x00\x01\x00\x00\x00\x04\x00\x00\x00\x07"))
+	f.Fuzz(func(t *testing.T, oid uint32, dimensions uint8, value []byte) {
+		c := newColumn("c", "c", storedType{Element: oid, Modifier: 10<<16 + 2 + 4, Dimensions: int(dimensions % 3)})
+		b := array.NewBuilder(memory.DefaultAllocator, reader.TypeOf(c.typ()))
+		if c.appendValue(b, value) == nil && b.NewArray().Len() != 1 {
+			t.Errorf("%q is not one value", value)
+		}
+	})
+}

@@ -1,0 +1,125 @@
+package pg
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode"
+
+	"github.com/jackc/pgx/v5/pgtype"
+
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// statement is the SELECT that reads what a job needs of a table. A plan's values are only its parameters, and its
+// names are only compared with the table's own.
+type statement struct {
+	table      *Table
+	selected   []int // the indexes of the columns
+	list       []string
+	formats    []int16
+	conditions []string
+	values     [][]byte
+	types      []uint32 // of values
+}
+
+func (t *Table) newStatement(wanted *workpb.PostgresRead) *statement {
+	s, selection := &statement{table: t}, wanted.GetSelection()
+	for i, c := range t.columns {
+		if selection == nil || slices.Contains(selection.GetColumns(), c.name) {
+			sql, format := c.selected()
+			s.selected, s.list, s.formats = append(s.selected, i), append(s.list, sql), append(s.formats, format)
+		}
+	}
+	if condition := s.condition(selection.GetRows()); condition != "" {
+		s.conditions = append(s.conditions, condition)
+	}
+	if cursor := wanted.GetCursor(); cursor.GetSerial() {
+		s.limit(cursor, ">", cursor.GetAfter())
+		s.limit(cursor, "<=", cursor.GetUntil())
+	} else {
+		s.limit(cursor, ">=", cursor.GetAfter())
+	}
+	return s
+}
+
+// limit adds a bound of a cursor's range, unless its value is empty.
+func (s *statement) limit(cursor *workpb.Cursor, operator, value string) {
+	if value != "" {
+		s.conditions = append(s.conditions, quote(cursor.GetColumn())+" "+operator+" "+s.parameter(0, value)) // it gets the column's type
+	}
+}
+
+// parameter adds a value, and returns its SQL.
+func (s *statement) parameter(typ uint32, value string) string {
+	s.values, s.types = append(s.values, []byte(value)), append(s.types, typ)
+	return "$" + strconv.Itoa(len(s.values))
+}
+
+// sql returns the query, with more conditions.
+func (s *statement) sql(more ...string) string {
+	query := "SELECT " + strings.Join(s.list, ", ") + " FROM " + s.table.relation()
+	if all := slices.Concat(s.conditions, more); len(all) > 0 {
+		query += " WHERE " + strings.Join(all, " AND ")
+	}
+	return query
+}
+
+// condition returns SQL that is true for all rows that pass a condition, and maybe for others. It is empty if it
+// would be true for all rows.
+func (s *statement) condition(c *workpb.Condition) string {
+	operator := c.GetOperator()
+	if operator != "AND" && operator != "OR" {
+		return s.test(c)
+	}
+	var operands []string
+	for _, operand := range c.GetOperands() {
+		if sql := s.condition(operand); sql != "" {
+			operands = append(operands, sql)
+		} else if operator == "OR" {
+			return ""
+		}
+	}
+	if len(operands) < 2 {
+		return strings.Join(operands, "")
+	}
+	return "(" + strings.Join(operands, " "+operator+" ") + ")"
+}
+
+// test is condition for one column.
+func (s *statement) test(test *workpb.Condition) string {
+	at := slices.IndexFunc(s.table.columns, func(c *column) bool { return c.name == test.GetColumn().GetName() })
+	if at < 0 || s.table.columns[at].kind == &asText { // a composite value may be neither NULL nor NOT NULL
+		return ""
+	}
+	c, operator := s.table.columns[at], test.GetOperator()
+	switch {
+	case operator == "IS NULL", operator == "IS NOT NULL":
+		return quote(c.stored) + " " + operator
+	case c.parameter == 0, c.Dimensions > 0, !slices.Contains([]string{"=", "<>", "<", "<=", ">", ">="}, operator):
+		return ""
+	case c.parameter == pgtype.TextOID && (operator != "=" || !s.table.canEncode(test.GetValue())): // collations differ
+		return ""
+	}
+	value, ok := c.literal(test.GetValue())
+	if !ok {
+		return ""
+	}
+	return fmt.Sprintf("%s %s %s", quote(c.stored), operator, s.parameter(c.parameter, value))
+}
+
+// canEncode reports whether the database's encoding is known to have all characters of a text.
+func (t *Table) canEncode(text string) bool {
+	return t.conn.PgConn().ParameterStatus("server_encoding") == "UTF8" || !strings.ContainsFunc(text, func(c rune) bool { return c > unicode.MaxASCII })
+}
+
+// Explain returns the query that Read runs, with the values of its parameters.
+func (t *Table) Explain(wanted *workpb.PostgresRead) string {
+	s := t.newStatement(wanted)
+	query := s.sql()
+	for i, value := range s.values {
+		query += fmt.Sprintf("; $%d is %s", i+1, value)
+	}
+	return query
+}

@@ -1,0 +1,177 @@
+package pg
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Table is an opened table, view or query.
+type Table struct {
+	jobspec.PostgresInput
+	rules   *network.Rules
+	config  *pgx.ConnConfig
+	conn    *pgx.Conn
+	from    string // the SQL after FROM; for a table or a view, its quoted name
+	columns []*column
+}
+
+// Open connects to the database, and finds the columns. With rules, it opens only a table or a view, at an
+// address that allows reading. The caller closes the table.
+func Open(ctx context.Context, rules *network.Rules, in jobspec.PostgresInput) (*Table, error) {
+	if rules != nil && in.Query != "" { // even in a read-only transaction, a query can lock tables or end other sessions
+		return nil, processor.Fatal("a cluster runs no query in PostgreSQL: create a view, and name it with ?table=, or use millrace run")
+	}
+	config, err := configOf(rules, in.URL, true)
+	if err != nil {
+		return nil, err
+	}
+	t := &Table{PostgresInput: in, rules: rules, config: config}
+	if t.conn, err = connect(ctx, rules, config); err != nil {
+		return nil, err
+	}
+	if err = t.find(ctx); err == nil {
+		t.columns, err = t.describe(ctx)
+	}
+	if err != nil {
+		t.Close()
+		return nil, t.failed(err)
+	}
+	return t, nil
+}
+
+// Close ends the connection. The methods without a context still work.
+func (t *Table) Close() { t.conn.Close(context.Background()) }
+
+// failed describes an error of reading.
+func (t *Table) failed(err error) error {
+	const missingTable, writesInReadOnly = "42P01", "25006"
+	switch of, _ := errors.AsType[*pgconn.PgError](err); {
+	case of == nil:
+	case of.Code == missingTable && t.Query == "":
+		return processor.Fatal("the database %s has no table or view %s: check the name, or add its schema, as in ?table=sales.orders", t.config.Database, t.Table)
+	case of.Code == writesInReadOnly:
+		return processor.Fatal("read %s: %s", t.Name(), of.Message)
+	}
+	return Describe("read "+t.Name(), err)
+}
+
+func (t *Table) find(ctx context.Context) error {
+	if t.Query != "" {
+		t.from = "(" + t.Query + "\n) AS query" // the query may end in a comment
+		return nil
+	}
+	name, err := Find(ctx, t.conn, t.Table)
+	t.from = name.Sanitize()
+	return err
+}
+
+// describe asks for the columns, without reading a row.
+func (t *Table) describe(ctx context.Context) ([]*column, error) {
+	described, err := t.conn.PgConn().Prepare(ctx, "", "SELECT * FROM "+t.from, nil)
+	if err != nil {
+		return nil, err
+	}
+	var types, modifiers, tables, numbers []int64
+	var names []string
+	for _, f := range described.Fields {
+		types, modifiers = append(types, int64(f.DataTypeOID)), append(modifiers, int64(f.TypeModifier))
+		tables, numbers, names = append(tables, int64(f.TableOID)), append(numbers, int64(f.TableAttributeNumber)), append(names, f.Name)
+	}
+	rows, _ := t.conn.Query(ctx, `
+		SELECT format_type(t.oid, modifier), CASE WHEN is_array THEN t.typelem ELSE t.oid END,
+			CASE WHEN 'money'::regtype IN (t.oid, t.typelem) THEN (19 << 16) + scale(0::money::numeric) + 4 ELSE modifier END,
+			CASE WHEN is_array THEN least(greatest(a.attndims, 1), 6) ELSE 0 END
+		FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::int[]) WITH ORDINALITY f(type, modifier, relation, number, place)
+		JOIN pg_type t ON t.oid = f.type::oid CROSS JOIN LATERAL (SELECT t.typoutput = 'array_out'::regproc) k(is_array)
+		LEFT JOIN pg_attribute a ON a.attrelid = f.relation::oid AND a.attnum = f.number
+		ORDER BY place`, types, modifiers, tables, numbers) // rows has the error
+	found, err := pgx.CollectRows(rows, pgx.RowToStructByPos[storedType])
+	if err != nil {
+		return nil, err
+	}
+	if len(found) != len(names) || len(names) == 0 {
+		return nil, processor.Fatal("%s has no columns", t.Name())
+	}
+	columns := make([]*column, len(names))
+	for i, name := range reader.Distinct(names) { // PostgreSQL tells a from A, and a query may repeat a name
+		columns[i] = newColumn(name, described.Fields[i].Name, found[i])
+		if t.Query != "" {
+			columns[i].stored = "column " + strconv.Itoa(i+1)
+		}
+	}
+	return columns, nil
+}
+
+// relation returns the SQL after FROM, in which each column has its stored name.
+func (t *Table) relation() string {
+	if t.Query == "" {
+		return t.from
+	}
+	names := make([]string, len(t.columns))
+	for i, c := range t.columns {
+		names[i] = quote(c.stored)
+	}
+	return t.from + "(" + strings.Join(names, ", ") + ")"
+}
+
+// Columns returns the columns with DuckDB's types.
+func (t *Table) Columns() []*workpb.Column {
+	columns := make([]*workpb.Column, len(t.columns))
+	for i, c := range t.columns {
+		columns[i] = &workpb.Column{Name: c.name, Type: c.typ()}
+	}
+	return columns
+}
+
+// ChangeOf completes "The column …" if one of Columns is read as text in place of its type. Otherwise it returns "".
+func (t *Table) ChangeOf(index int) string {
+	switch c := t.columns[index]; {
+	case c.kind != &asText:
+		return ""
+	case c.Element == numericOID:
+		return fmt.Sprintf("has the type %s in PostgreSQL, which no DECIMAL holds, so it is read as text: to compute or sort with it, write CAST(%s AS DECIMAL(38, 10)%s)",
+			c.Name, jobspec.SQLName(c.name), strings.Repeat("[]", c.Dimensions))
+	default:
+		return fmt.Sprintf("has the type %s in PostgreSQL, and is read, compared and sorted as text", c.Name)
+	}
+}
+
+// plannedSize matches the estimate in the first line of a plan.
+var plannedSize = regexp.MustCompile(`rows=(\d+) width=(\d+)`)
+
+// EstimateBytes returns the database's guess of the size of all values; 0 if it has none.
+func (t *Table) EstimateBytes(ctx context.Context) int64 {
+	const most = 1 << 50
+	plan, _ := t.explain(ctx, &statement{}, "SELECT * FROM "+t.from) // the reader reports an error that concerns the job
+	found := plannedSize.FindStringSubmatch(plan)
+	if found == nil {
+		return 0
+	}
+	rows, _ := strconv.ParseFloat(found[1], 64)
+	width, _ := strconv.ParseFloat(found[2], 64)
+	return int64(min(rows*width, most))
+}
+
+// explain returns the database's plan for a query with a statement's parameters.
+func (t *Table) explain(ctx context.Context, s *statement, query string) (plan string, _ error) {
+	result := t.conn.PgConn().ExecParams(ctx, "EXPLAIN "+query, s.values, s.types, nil, nil).Read()
+	for _, row := range result.Rows {
+		if len(row) > 0 {
+			plan += string(row[0]) + "\n"
+		}
+	}
+	return plan, result.Err
+}

@@ -1,0 +1,231 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Each reading of a PostgreSQL table sees another snapshot, so exactly one batch reads it. If a query over that table
+// alone is its only reader, the query runs in this batch. Otherwise the batch copies the rows, and later stages
+// divide the copy.
+
+// listDatabase is listTables for a table in PostgreSQL.
+func (p *planner) listDatabase(ctx context.Context, t *workpb.Table) error {
+	if p.spec.GetFollow() != nil {
+		return processor.Fatal("a stream can't join a table in PostgreSQL: save it to a file with a second job, since a stream reloads a joined file when it changes")
+	}
+	table, err := source.OpenDatabase(ctx, t.GetSource(), p.source)
+	if err != nil {
+		return err
+	}
+	defer table.Close()
+	t.Files = &workpb.Plan{Fragments: []*workpb.Fragment{source.DatabaseFragment(ctx, table)}}
+	return nil
+}
+
+// readDatabase is readSource for a table in PostgreSQL.
+func (p *planner) readDatabase(ctx context.Context) (err error) {
+	if err := p.checkDatabaseOptions(); err != nil {
+		return err
+	}
+	if p.database, err = source.OpenDatabase(ctx, p.spec.GetSource(), p.source); err != nil {
+		return err
+	}
+	defer p.database.Close()
+	p.plan.Format, p.plan.Columns = pb.Format_FORMAT_ARROW, p.database.Columns()
+	p.plan.Fragments = []*workpb.Fragment{source.DatabaseFragment(ctx, p.database)}
+	p.sniffed, p.columns = &source.Sniffed{Format: p.plan.Format, Columns: p.plan.Columns}, p.plan.Columns
+	switch {
+	case p.increment != nil:
+		p.wantedRows().Cursor, err = p.nextCursor(ctx)
+	case p.database.Cursor != "":
+		p.source.Note(planDetail("the cursor only counts for the input of --incremental, so all rows are read"))
+	}
+	return err
+}
+
+// wantedRows returns the part of the plan that says what is read of the source's PostgreSQL table.
+func (p *planner) wantedRows() *workpb.PostgresRead { return p.plan.GetFragments()[0].GetPostgres() }
+
+// checkDatabaseOptions refuses a job that takes a table for files.
+func (p *planner) checkDatabaseOptions() error {
+	switch src := p.spec.GetSource(); {
+	case src.GetFormat() != pb.Format_FORMAT_UNSPECIFIED, src.GetCompression() != pb.Compression_COMPRESSION_UNSPECIFIED, src.GetFilename():
+		return processor.Fatal("a table in PostgreSQL has no format, compression or file name: leave that option out; --output-format is for the result")
+	case src.GetTypes() != "":
+		return processor.Fatal("the columns of a table in PostgreSQL have their own types: leave out --types, and use CAST in a query")
+	case p.graph != nil && (jobspec.GivesPaths(p.spec) || p.hasFilePerInput() || p.hasPlaceholder("{dir}")):
+		return processor.Fatal("a table in PostgreSQL has no files, so a job can't use their paths or names: " +
+			"let the program read the rows from standard input, or add --each-line and name a column, as in {id}")
+	}
+	return nil
+}
+
+// copyDatabases adds a stage for each PostgreSQL table that must be copied. Queries then read the copies.
+func (b *builder) copyDatabases(ctx context.Context) error {
+	if b.database != nil && !b.queriesDirectly() {
+		b.name = "read"
+		b.sourceCopy = b.copyRows(b.scanInput())
+	}
+	for i, t := range b.tables {
+		if !jobspec.ReadsPostgres(t.GetSource()) {
+			continue
+		}
+		if err := b.openSQL(ctx); err != nil {
+			return err
+		}
+		stage := b.sourceCopy
+		if !b.isSource(t) {
+			b.name = "read"
+			stage, b.copiedTables = b.copyRows(b.scanTable(t)), append(b.copiedTables, t)
+		}
+		b.tables[i] = &workpb.Table{Name: t.GetName(), Columns: t.GetColumns(), OfStages: true}
+		b.stored[sqlname.Fold(t.GetName())] = stored{[]uint32{stage}, estimate(t.GetFiles().GetFragments())}
+	}
+	b.namedStage = len(b.stages)
+	return nil
+}
+
+// isSource reports whether a table is also the source of a job without an input.
+func (p *planner) isSource(t *workpb.Table) bool { return t.GetName() == p.plan.GetTable().GetName() }
+
+// hasOneReader reports whether only one stage reads the source.
+func (p *planner) hasOneReader() bool {
+	return p.graph.source.readers == 1 && !slices.ContainsFunc(p.tables, p.isSource)
+}
+
+// queriesDirectly reports whether the source's only reader is a query that may run in one batch.
+func (b *builder) queriesDirectly() bool {
+	needsBatches := !jobspec.MaxBadOf(b.spec).None() || !b.cut().GetRule().IsLate() || b.large() == 0
+	first := b.graph.stages[0]
+	readsOnlySource := slices.Equal(first.reads, []*node{b.graph.source}) && first.stage.GetSql() != ""
+	return b.hasOneReader() && readsOnlySource && !needsBatches
+}
+
+// readOnce makes a stage that scans a PostgreSQL table one batch.
+func readOnce(stage *workpb.StagePlan) {
+	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
+	stage.Reason = protocol.OneBatchLabel + "its connections to PostgreSQL share one snapshot"
+}
+
+// copyRows makes the current stage copy the table that it scans, and returns its number.
+func (b *builder) copyRows(stage *workpb.StagePlan) uint32 {
+	readOnce(stage)
+	b.read(b.flow.columns)
+	b.end()
+	return uint32(len(b.stages))
+}
+
+// beginOverDatabase begins a stage that reads the source's PostgreSQL table, or its copy.
+func (b *builder) beginOverDatabase() {
+	if b.sourceCopy > 0 {
+		b.beginOverCopy(b.sourceCopy, b.columns)
+	} else {
+		readOnce(b.scanInput())
+	}
+}
+
+// beginOverCopy begins a stage whose positions are the rows that an earlier stage has copied.
+func (b *builder) beginOverCopy(stage uint32, columns []*workpb.Column) {
+	read := &workpb.Read{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
+	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.Read{read}}, records(columns))
+	b.spreadAnswer = b.cut().GetRule().IsLate() // a program gets the whole table, unless the job sets the size of batches
+}
+
+// databases returns the planners of the PostgreSQL tables that the job reads.
+func (b *builder) databases() (all []*planner) {
+	if b.database != nil {
+		all = append(all, b.planner)
+	}
+	for _, t := range b.copiedTables {
+		all = append(all, b.described[t])
+	}
+	return all
+}
+
+// selectFromDatabases lets PostgreSQL send only what the current query needs of the tables that nothing else reads.
+func (b *builder) selectFromDatabases(ctx context.Context, d *derive.Derivation) {
+	readers := slices.DeleteFunc(b.databases(), func(of *planner) bool {
+		if of == b.planner {
+			return b.input != b.graph.source || !b.hasOneReader()
+		}
+		only := b.onlyReaderOf(catalog.Named(b.tables, of.tableName)[0])
+		return only == "" || only != b.last.stage.GetSql()
+	})
+	if len(readers) == 0 || len(d.Before) > 0 {
+		return
+	}
+	scans, _ := b.scansOf(ctx, d)
+	for _, of := range readers {
+		if selection := b.selectionOf(of, scans, d); selection.GetRows() != nil { // otherwise the scan is hidden
+			if !jobspec.MaxBadOf(b.spec).None() { // a dead letter shows its whole record
+				selection.Columns = format.NamesOf(of.columns)
+			}
+			of.wantedRows().Selection = selection
+		}
+	}
+}
+
+// finishDatabases notes what the job reads of its PostgreSQL tables, once all stages are added.
+func (b *builder) finishDatabases() error {
+	for _, of := range b.databases() {
+		wanted := of.wantedRows()
+		of.source.Note(planDetail("PostgreSQL runs " + protocol.Clip(of.database.Explain(wanted), 1000)))
+		for i, c := range of.columns {
+			isRead := wanted.GetSelection() == nil || slices.Contains(wanted.GetSelection().GetColumns(), c.GetName())
+			if change := of.database.ChangeOf(i); isRead && change != "" {
+				b.addNote(note.ChangedOnRead.New("column", c.GetName(), "change", change))
+			}
+		}
+	}
+	if b.database == nil {
+		return nil
+	}
+	if cursor := b.wantedRows().GetCursor(); cursor != nil && !cursor.GetSerial() && len(b.carried) > 0 {
+		return processor.Fatal("a row can come again when its %s changes or repeats, and would then count twice: "+
+			"copy the rows into a table with a key, and combine them there", cursor.GetColumn())
+	}
+	return nil
+}
+
+// textColumnHint explains a column of PostgreSQL that a query names, and that is read as text; "" if there is none.
+func (b *builder) textColumnHint(query string) string {
+	for _, of := range b.databases() {
+		for i, c := range of.columns {
+			change := of.database.ChangeOf(i)
+			if change != "" && script.Mentions(query, func(word string) bool { return sqlname.Equal(word, c.GetName()) }) {
+				return fmt.Sprintf("\nThe column %q %s", c.GetName(), change)
+			}
+		}
+	}
+	return ""
+}
+
+// withoutDatabases leaves the PostgreSQL tables that queries read out of the tables beside a program or a function.
+// It refuses others, since each worker would see its own snapshot.
+func (b *builder) withoutDatabases(named []*workpb.Table) (files []*workpb.Table, _ error) {
+	for _, t := range named {
+		switch {
+		case !jobspec.ReadsPostgres(t.GetSource()):
+			files = append(files, t)
+		case !slices.Contains(b.copiedTables, t) && !b.isSource(t):
+			return nil, processor.Fatal("the table %s is in PostgreSQL, so a program or a function can't get it beside its input: "+
+				"join it in a query before that step, or save it to a file first", t.GetName())
+		}
+	}
+	return files, nil
+}

@@ -1,0 +1,94 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// cursorPart is the part of a bookmark that has the workpb.Cursor up to which a PostgreSQL table was read.
+const cursorPart = "cursor"
+
+// nextCursor returns the range of the source's PostgreSQL table that an incremental job reads.
+func (p *planner) nextCursor(ctx context.Context) (*workpb.Cursor, error) {
+	done := &workpb.Cursor{}
+	if p.bookmark.Repeats() {
+		return done, p.bookmark.Kept(ctx, cursorPart, done)
+	}
+	next, err := p.database.FindCursor(ctx)
+	if err == nil {
+		err = cmp.Or(p.checkCursorOutput(next), p.bookmark.Read(ctx, cursorPart, done))
+	}
+	switch {
+	case err != nil:
+		return nil, err
+	case done.GetIdentity() == next.GetIdentity():
+		next.After = done.GetUntil()
+	case done.GetIdentity() != "" && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP):
+		return nil, refusal(note.OtherTable.New("name", fmt.Sprintf("%s with the cursor %s", p.database.Name(), next.GetColumn())))
+	}
+	hasNew, err := p.settleCursor(ctx, next)
+	if err != nil {
+		return nil, err
+	}
+	reached := proto.CloneOf(next)
+	if reached.After, reached.Writers = "", nil; !proto.Equal(reached, done) && (hasNew || done.GetIdentity() != "") {
+		p.bookmark.Replace(cursorPart, reached)
+	}
+	if !hasNew {
+		return nil, p.nothingNew("in " + p.database.Name())
+	}
+	if next.GetAfter() == "" {
+		p.noteUnseenChanges(next)
+	}
+	p.bookmark.Keep(cursorPart, next)
+	return next, nil
+}
+
+// settleCursor keeps a range from going back, and reports whether it may have rows.
+func (p *planner) settleCursor(ctx context.Context, c *workpb.Cursor) (hasNew bool, _ error) {
+	if c.GetAfter() == "" || c.GetUntil() == "" {
+		c.Until = cmp.Or(c.GetUntil(), c.GetAfter())
+		return !c.GetSerial() || c.GetUntil() != c.GetAfter(), nil
+	}
+	order, err := p.database.Compare(ctx, c)
+	if order < 0 {
+		p.addNote(note.CursorFell.New("table", p.database.Name(), "column", c.GetColumn(), "value", c.GetAfter()))
+		c.Until = c.GetAfter()
+	}
+	return order > 0 || !c.GetSerial(), err
+}
+
+// checkCursorOutput refuses an output in which the rows of a cursor would double.
+func (p *planner) checkCursorOutput(c *workpb.Cursor) error {
+	to := p.realSpec().GetSink()
+	var table *pb.PostgresSink
+	if to.GetPostgres() != nil {
+		table = jobspec.ResolvePostgres(to.GetPostgres())
+	}
+	switch {
+	case table.GetUrl() == p.database.URL && sqlname.Equal(table.GetTable(), p.database.Table):
+		return processor.Fatal("%s is both the input and the output, so each run would read the rows of the last one: choose another output", p.database.Name())
+	case !c.GetSerial() && len(table.GetKey()) == 0 && to.GetKafka().GetKey() == "":
+		return processor.Fatal("the cursor %s is no serial or identity column, so a row comes again when its value changes or repeats: "+
+			"write to a table or a topic with a key, as in -o 'postgres://user@host/database?table=name&key=id', or choose a serial column", c.GetColumn())
+	}
+	return nil
+}
+
+func (p *planner) noteUnseenChanges(c *workpb.Cursor) {
+	bound, unseen := "at least the greatest so far", "changes that leave that column as it is, or new rows with a smaller value"
+	if c.GetSerial() {
+		bound, unseen = "above the greatest so far", "changed rows, or new rows that bring a smaller value of their own"
+	}
+	p.addNote(note.UnseenChanges.New("table", p.database.Name(), "column", c.GetColumn(), "range", bound, "unseen", unseen))
+}

@@ -1,0 +1,239 @@
+//go:build linux && cgo
+
+package tables
+
+import (
+	"errors"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+// client is a user with a database of their own.
+type client struct {
+	shop
+	server, url string
+}
+
+func TestPostgresAsInput(t *testing.T) {
+	u := newUser(t)
+	server, err := testservers.Postgres()
+	if errors.Is(err, testservers.ErrMissing) {
+		t.Skipf("SKIPPED: %v", err)
+	}
+	u.check(err)
+	t.Cleanup(func() { server.Close() })
+	url := "postgres://postgres@" + server.Address + "/"
+	for name, test := range map[string]func(client){
+		"types": client.types, "filters": client.filters, "steps": client.steps, "retried": client.retriedCopy,
+		"incremental": client.newRows, "cluster": client.killedWorker,
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := client{shop{user: newUser(t)}, server.Address, url + "postgres"}
+			c.psql("CREATE DATABASE " + name)
+			c.url = url + name
+			test(c)
+		})
+	}
+}
+
+// psql runs statements, and returns the last one's rows as sorted lines of CSV.
+func (c client) psql(statements string) string {
+	c.Helper()
+	return sortedLines(c.succeed(c.program("psql", "-qXt", "--csv", "-v", "ON_ERROR_STOP=1", "-c", statements, c.url)).out)
+}
+
+func sortedLines(text string) string {
+	return strings.Join(slices.Sorted(strings.Lines(text)), "")
+}
+
+func (c client) table(name string) string { return c.url + "?table=" + name }
+
+// agrees runs a job, whose rows must be those of a query in psql. It returns the job's messages.
+func (c client) agrees(query string, args ...string) string {
+	c.Helper()
+	e := c.succeed(c.command(args...))
+	if _, rows, _ := strings.Cut(e.out, "\n"); sortedLines(rows) != c.psql(query) {
+		c.Errorf("%q gives\n%.1000s\nbut psql gives\n%.1000s", args, sortedLines(rows), c.psql(query))
+	}
+	return e.log
+}
+
+func (c client) types() {
+	types, err := os.ReadFile("testdata/types.sql")
+	c.check(err)
+	c.psql(string(types) + "CREATE TABLE same (LIKE types)")
+	log := c.succeed(c.command("run", "FROM input", c.table("types"), "-o", "types.parquet")).log
+	c.millrace("run", "FROM input", "types.parquet", "-o", c.table("same"))
+	if got, want := c.psql("TABLE same"), c.psql("TABLE types"); got != want {
+		c.Errorf("the rows came back as\n%s\nbut were\n%s", got, want)
+	}
+
+	// A new table has a type of the same kind, or jsonb for an array, unless a note has named the column.
+	c.millrace("run", "FROM input", "types.parquet", "-o", c.table("created"))
+	for column := range strings.FieldsSeq(c.psql(`
+		SELECT a.attname FROM pg_attribute a JOIN pg_type at ON at.oid = a.atttypid JOIN pg_attribute b USING (attname) JOIN pg_type bt ON bt.oid = b.atttypid
+		WHERE a.attrelid = 'types'::regclass AND b.attrelid = 'created'::regclass AND at.typcategory NOT IN (bt.typcategory, 'A')`)) {
+		if !strings.Contains(log, `the column "`+column+`" has the type`) {
+			c.Errorf("the column %s has another type, without a note:\n%s", column, log)
+		}
+	}
+	c.refused(`"free" has the type numeric`, "run", "SELECT sum(free) FROM input", c.table("types"))
+	c.refused(`"span" can't be written`, "run", "FROM input", c.url+"?query=SELECT interval '-1 microsecond' AS span", "-o", "span.parquet")
+}
+
+const orders = `
+	CREATE COLLATION other (provider = icu, locale = 'en');
+	CREATE TABLE orders AS SELECT i AS id, (i % 7)::smallint AS shop, nullif(i % 3, 2) = 0 AS paid, date '2026-01-01' + i AS day,
+		time '23:00' + i * interval '1.000001 min' AS clock, timestamptz '2026-03-29 00:00+00' + i * interval '1.000001 min' AS placed,
+		(ARRAY['a', 'B', 'é', 'it''s', NULL])[i % 5 + 1] COLLATE other AS name, (i / 4.0)::numeric(6, 2) AS price FROM generate_series(1, 100) i;
+	CREATE TABLE "Shops" AS SELECT i AS shop, 'shop ' || i AS title FROM generate_series(0, 5) i;`
+
+func (c client) filters() {
+	c.psql(orders)
+	for condition, inDatabase := range map[string]bool{
+		"id > 90 AND id <> 95": true, "shop IN (1, 5)": true, "paid": true, "NOT paid": true, "paid = false": true,
+		"day BETWEEN '2026-01-10' AND '2026-01-12'": true, "clock <= '00:03:00.000063'": true, "placed >= '2026-03-29 03:30:00.000090+02'": true,
+		"name = 'it''s'": true, "name IS NULL": true,
+		"name > 'a'": false, "price < 1.5": false, "id = 1 OR shop = 2": false, "day < '-infinity' OR id % 50 = 0": false,
+	} {
+		binary := strings.ReplaceAll(condition, "name >", `name COLLATE "C" >`)
+		log := c.agrees("SELECT id FROM orders WHERE "+binary, "run", "SELECT id FROM input WHERE "+condition, c.table("orders"))
+		if sentAll := strings.Contains(log, ": 100 records"); sentAll == inDatabase {
+			c.Errorf("%s should run in the database: %v\n%s", condition, inDatabase, log)
+		}
+	}
+	c.psql("CREATE VIEW guarded AS SELECT id, 1 / (id - 5) AS fails FROM orders")
+	c.agrees("SELECT sum(id) FROM orders", "run", "SELECT sum(id) FROM input", c.table("guarded"))
+	c.refused("division by zero", "run", "FROM input", c.table("guarded"))
+}
+
+func (c client) steps() {
+	c.psql(orders)
+	const join = `SELECT title, sum(price) FROM orders JOIN "Shops" USING (shop) WHERE id > 10 GROUP BY 1`
+	c.write("shops.csv", "shop,title\n"+c.psql(`TABLE "Shops"`))
+	c.agrees(join, "run", join, "--table", "orders="+c.table("orders"), "--table", "Shops="+c.table("public.shops"))
+	c.agrees(join, "run", strings.Replace(join, `"Shops"`, "input", 1), "shops.csv", "--table", "orders="+c.table("orders"), "--partitions", "3")
+	c.agrees(join, "run", strings.NewReplacer("orders", "'"+c.table("orders")+"'", `"Shops"`, "'shops.csv'").Replace(join))
+	const twice = "SELECT a.id, b.name FROM orders a JOIN orders b ON a.id = b.shop WHERE a.id < 3 AND b.id > 50"
+	c.agrees(twice, "run", strings.ReplaceAll(twice, "orders", "input"), c.table("orders"))
+	c.agrees("SELECT count(*) FROM orders WHERE id > 3", "run", "--table", "o="+c.table("orders"),
+		"--sql", "SELECT id FROM o WHERE id = 3", "--sql", "SELECT count(*) FROM o WHERE id > (FROM input)")
+	c.agrees("SELECT name FROM orders WHERE name LIKE '%ab' OR id < 4", "run", "FROM input", c.url+"?query=SELECT name FROM orders WHERE name LIKE '%ab' OR id < 4;")
+	c.gives("100", "run", "--command", "wc -l", "--sql", "SELECT line::INT - 1 AS n FROM input", c.table("orders"))
+	c.gives("0 1 2 3 4 5", "run", "--each-line", "--command", "echo {shop}", "--sql", "FROM input ORDER BY ALL", c.table("shops"))
+
+	c.refused("has no table or view order:", "run", "FROM input", c.table("order"))
+	c.refused("has a password", "run", "FROM input", "postgres://me:secret@db/shop?table=t")
+	c.refused("PGPASSWORD", "run", "FROM 'postgres://me:secret@db/shop?table=t'")
+	c.refused("a stream can't read", "run", "--follow", "FROM input", c.table("orders"))
+	c.refused("has no files", "run", "--command", "wc -c {}", c.table("orders"))
+	c.refused("can't get it beside its input", "run", "--table", "t="+c.table("orders"), "--command", "cat", "shops.csv")
+}
+
+// retriedCopy changes a table between a job and its retry.
+func (c client) retriedCopy() {
+	c.psql("CREATE TABLE t AS SELECT generate_series(1, 3) AS id")
+	c.write("needs.py", "import os\ndef token(row):\n    assert row['id'] != 2 or os.environ['TOKEN']\n    return row\n")
+	c.refused("millrace retry", "run", "--retries", "0", "--max-bad", "1", "--python", "needs.py:token", c.table("t"), "-o", "out/")
+	c.psql("UPDATE t SET id = id + 10")
+	c.millrace("retry", "--env", "TOKEN=1")
+	c.gives("1 2 3", "run", "SELECT id FROM input ORDER BY id", "out")
+}
+
+func (c client) newRows() {
+	c.psql("CREATE TABLE t (id bigint GENERATED BY DEFAULT AS IDENTITY, n int, changed date NOT NULL DEFAULT '2026-01-01')")
+	run := func(kind *note.Kind, args ...string) {
+		c.Helper()
+		e := c.succeed(c.command(append([]string{"run", "--incremental", "--events=events"}, args...)...))
+		if events, _ := os.ReadFile(c.path("events")); kind != nil && !strings.Contains(string(events), kind.Name) {
+			c.Errorf("%q lacks the note %s:\n%s", args, kind.Name, e.log)
+		}
+	}
+	rows, totals := []string{"SELECT id, n FROM input", c.table("t"), "-o", "rows/"}, []string{"SELECT sum(n) FROM '" + c.table("t") + "'", "-o", "totals/"}
+	run(note.NothingNew, rows...)
+	for _, kind := range []*note.Kind{note.UnseenChanges, nil} {
+		c.psql("INSERT INTO t (n) VALUES (1), (2)")
+		run(kind, rows...)
+		run(kind, totals...)
+		run(note.NothingNew, rows...)
+		c.agrees("SELECT id, n FROM t", "run", "FROM input", "rows")
+		c.agrees("SELECT sum(n) FROM t", "run", "FROM input", "totals")
+	}
+
+	byDay := []string{"SELECT id, n FROM input", c.table("t&cursor=changed"), "-o"}
+	c.refused("with a key", append([]string{"run", "--incremental"}, append(byDay, "days/")...)...)
+	c.refused("count twice", "run", "--incremental", "SELECT n, count(*) c FROM input GROUP BY n", c.table("t&cursor=changed"), "-o", c.table("counts&key=n"))
+	for _, change := range []string{"SELECT", "INSERT INTO t (n) VALUES (3)", "UPDATE t SET n = 4, changed = '9999-01-01' WHERE id = 1", "UPDATE t SET n = 5, changed = '2026-01-02' WHERE id = 2"} {
+		c.psql(change)
+		run(nil, append(byDay, c.table("copy&key=id"))...)
+		c.agrees("SELECT id, n FROM t", "run", "FROM input", c.table("copy"))
+	}
+
+	c.psql("DELETE FROM t WHERE id > 2")
+	run(note.CursorFell, rows...)
+	c.psql("TRUNCATE t RESTART IDENTITY; INSERT INTO t (n) VALUES (6)")
+	c.refused("is another table", append([]string{"run", "--incremental"}, rows...)...)
+	run(nil, append(rows, "--overwrite")...)
+	c.gives("1,6", "run", "FROM input", "rows")
+}
+
+// killedWorker changes a table of three ranges of pages while a job reads it. A policy stops the job's
+// connections at each row while the test holds a lock.
+func (c client) killedWorker() {
+	c.psql(`CREATE UNLOGGED TABLE t WITH (fillfactor = 10) AS SELECT i AS id, 0 AS version, repeat('x', 500) AS text FROM generate_series(1, 5000) i;
+		CREATE USER reader PASSWORD 'secret'; GRANT SELECT ON t TO reader; ALTER TABLE t ENABLE ROW LEVEL SECURITY;
+		CREATE POLICY gate ON t USING (id % 1000 <> 0 OR pg_advisory_xact_lock_shared(1)::text = '')`)
+	gate, err := pgx.Connect(c.Context(), c.url)
+	c.check(err)
+	defer gate.Close(c.Context())
+	printed := c.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", c.TempDir())
+	c.env = append(c.env, "MILLRACE_SERVER="+printed["listen"], "SECRET=secret")
+	asReader := strings.Replace(c.url, "postgres@", "reader@", 1)
+	submit := []string{"submit", "--wait", "SELECT id, version FROM input", asReader + "?table=t"}
+	worker := func(name, rule string) []string {
+		return []string{"worker", "--join", printed["gossip"], "--name", name, "--allow-connect", c.server + rule}
+	}
+	writer, victim := c.command(worker("writer", "=SECRET")...), c.command(worker("victim", "=SECRET?read=true")...)
+	c.startCommand("name", writer)
+	c.refused("read=true", submit...)
+	c.check(writer.Process.Kill())
+	c.startCommand("name", victim)
+	c.refused("create a view", "submit", "--wait", "FROM input", asReader+"?query=TABLE t")
+
+	awaitReader := func(since time.Time) {
+		const query = "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'advisory' AND usename = 'reader' AND backend_start > $1"
+		for waits := false; !waits; {
+			c.check(gate.QueryRow(c.Context(), query, since).Scan(&waits))
+		}
+	}
+	for _, kills := range []bool{false, true} {
+		_, err = gate.Exec(c.Context(), "SELECT pg_advisory_lock(1)")
+		c.check(err)
+		job, want, out := c.command(submit...), c.psql("SELECT id, version FROM t"), &strings.Builder{}
+		job.Stdout = out
+		c.check(job.Start())
+		awaitReader(time.Time{})
+		c.psql("UPDATE t SET version = version + 1; DELETE FROM t WHERE id % 97 = version; INSERT INTO t SELECT id + 10000, version FROM t LIMIT 9")
+		if kills {
+			c.check(victim.Process.Kill())
+			_ = victim.Wait() // it reports the signal
+			killed := time.Now()
+			c.start("name", worker("spare", "=SECRET?read=true")...)
+			awaitReader(killed)
+			want = c.psql("SELECT id, version FROM t")
+		}
+		_, err = gate.Exec(c.Context(), "SELECT pg_advisory_unlock(1)")
+		c.check(errors.Join(err, job.Wait()))
+		if _, rows, _ := strings.Cut(out.String(), "\n"); sortedLines(rows) != want {
+			c.Errorf("with a killed worker: %v; the job's %d rows are not the %d of one snapshot", kills, strings.Count(rows, "\n"), strings.Count(want, "\n"))
+		}
+	}
+}

@@ -210,20 +210,23 @@ const (
 	Format_FORMAT_DELTA Format = 7
 	// An Apache Iceberg table.
 	Format_FORMAT_ICEBERG Format = 8
+	// An Apache Avro object container file. Only for input.
+	Format_FORMAT_AVRO Format = 10
 )
 
 // Enum value maps for Format.
 var (
 	Format_name = map[int32]string{
-		0: "FORMAT_UNSPECIFIED",
-		1: "FORMAT_LINES",
-		2: "FORMAT_CSV",
-		3: "FORMAT_JSON",
-		4: "FORMAT_PARQUET",
-		5: "FORMAT_ARROW",
-		6: "FORMAT_FILES",
-		7: "FORMAT_DELTA",
-		8: "FORMAT_ICEBERG",
+		0:  "FORMAT_UNSPECIFIED",
+		1:  "FORMAT_LINES",
+		2:  "FORMAT_CSV",
+		3:  "FORMAT_JSON",
+		4:  "FORMAT_PARQUET",
+		5:  "FORMAT_ARROW",
+		6:  "FORMAT_FILES",
+		7:  "FORMAT_DELTA",
+		8:  "FORMAT_ICEBERG",
+		10: "FORMAT_AVRO",
 	}
 	Format_value = map[string]int32{
 		"FORMAT_UNSPECIFIED": 0,
@@ -235,6 +238,7 @@ var (
 		"FORMAT_FILES":       6,
 		"FORMAT_DELTA":       7,
 		"FORMAT_ICEBERG":     8,
+		"FORMAT_AVRO":        10,
 	}
 )
 
@@ -277,8 +281,10 @@ const (
 	Compression_COMPRESSION_GZIP Compression = 2
 	// Zstandard (RFC 8878).
 	Compression_COMPRESSION_ZSTD Compression = 3
-	// bzip2.
+	// bzip2. Only for input.
 	Compression_COMPRESSION_BZIP2 Compression = 4
+	// xz, with one or more streams. Only for input.
+	Compression_COMPRESSION_XZ Compression = 5
 )
 
 // Enum value maps for Compression.
@@ -289,6 +295,7 @@ var (
 		2: "COMPRESSION_GZIP",
 		3: "COMPRESSION_ZSTD",
 		4: "COMPRESSION_BZIP2",
+		5: "COMPRESSION_XZ",
 	}
 	Compression_value = map[string]int32{
 		"COMPRESSION_UNSPECIFIED": 0,
@@ -296,6 +303,7 @@ var (
 		"COMPRESSION_GZIP":        2,
 		"COMPRESSION_ZSTD":        3,
 		"COMPRESSION_BZIP2":       4,
+		"COMPRESSION_XZ":          5,
 	}
 )
 
@@ -3400,7 +3408,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\aResults\x12\x17\n" +
 	"\x13RESULTS_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rRESULTS_FINAL\x10\x01\x12\x13\n" +
-	"\x0fRESULTS_CHANGES\x10\x02*\xb1\x01\n" +
+	"\x0fRESULTS_CHANGES\x10\x02*\xc2\x01\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fFORMAT_LINES\x10\x01\x12\x0e\n" +
@@ -3411,13 +3419,16 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\fFORMAT_ARROW\x10\x05\x12\x10\n" +
 	"\fFORMAT_FILES\x10\x06\x12\x10\n" +
 	"\fFORMAT_DELTA\x10\a\x12\x12\n" +
-	"\x0eFORMAT_ICEBERG\x10\b*\x83\x01\n" +
+	"\x0eFORMAT_ICEBERG\x10\b\x12\x0f\n" +
+	"\vFORMAT_AVRO\x10\n" +
+	"*\x97\x01\n" +
 	"\vCompression\x12\x1b\n" +
 	"\x17COMPRESSION_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10COMPRESSION_NONE\x10\x01\x12\x14\n" +
 	"\x10COMPRESSION_GZIP\x10\x02\x12\x14\n" +
 	"\x10COMPRESSION_ZSTD\x10\x03\x12\x15\n" +
-	"\x11COMPRESSION_BZIP2\x10\x04*\x93\x01\n" +
+	"\x11COMPRESSION_BZIP2\x10\x04\x12\x12\n" +
+	"\x0eCOMPRESSION_XZ\x10\x05*\x93\x01\n" +
 	"\fPythonFormat\x12\x1d\n" +
 	"\x19PYTHON_FORMAT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13PYTHON_FORMAT_ARROW\x10\x01\x12\x17\n" +

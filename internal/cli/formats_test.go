@@ -18,10 +18,10 @@ func TestOneRuleFindsTheFormat(t *testing.T) {
 
 func TestNoFileIsTakenForSomethingElse(t *testing.T) {
 	needSQL(t)
-	const avro = "Obj\x01\x04\x16avro.schema"
-	w := newWorld(t, map[string]string{"a.avro": avro, "h/x.csv": "a\n1\n", "h/_y.csv": "a\n2\n", "t/_delta_log/1.json": "{}", "t/a.parquet": ""})
-	w.want(w.run(gzipped(avro), "run", "--sql", "FROM input", "-"), 1, "", "/dev/stdin: is an Avro file")
-	w.want(w.run("", "run", "--command", "wc -c", "a.avro"), 0, "17\n")
+	const orc = "ORC\x0a\x06\x12\x04"
+	w := newWorld(t, map[string]string{"a.orc": orc, "h/x.csv": "a\n1\n", "h/_y.csv": "a\n2\n", "t/_delta_log/1.json": "{}", "t/a.parquet": ""})
+	w.want(w.run(gzipped(orc), "run", "--sql", "FROM input", "-"), 1, "", "/dev/stdin: is an ORC file")
+	w.want(w.run("", "run", "--command", "wc -c", "a.orc"), 0, "7\n")
 	w.want(w.run("", "run", "--sql", "FROM 'h/*.csv'"), 0, "a\n1\n", "skipped 1 hidden file or folder, h/_y.csv")
 	w.want(w.run("", "run", "--follow", "--dry-run", "--sql", "FROM input", "h"), 0, "a\n1\n", "skipped 1 hidden file")
 	w.want(w.run("", "run", "--sql", "FROM input", "h", "-o", "r.XLSX"), 2, "", "can't write .xlsx files")

@@ -21,6 +21,7 @@
 //	kafka        connects to brokers, lists partitions, reads ranges of offsets, and asks schema registries
 //	pg           connects to PostgreSQL, and reads its tables
 //	schema       converts Avro, Protobuf and JSON Schema to columns, and their values to JSON
+//	avrofile     reads Avro files, with the columns that schema gives them
 //	temp         temporary folders
 //	uploads      the files that a client sent with its job
 //
@@ -46,7 +47,7 @@
 //     reader/start.go.
 //   - Which texts does a guess take for numbers? reader/written.go.
 //   - Does the day or the month come first? orderIn in reader/order.go.
-//   - Is a guess doubtful? doubtsHeader and otherDelimiter in reader/detect_doubts.go, doubt in
+//   - Is a guess doubtful? doubtsHeader, otherDelimiter and otherSkip in reader/detect_doubts.go, doubt in
 //     reader/guess.go. The notes: noteColumns in planner/doubts.go.
 //   - Does a value fit its type? appendValue in reader/column.go.
 //   - Are two names equal? Equal in internal/sqlname/sqlname.go.

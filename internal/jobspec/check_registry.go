@@ -9,6 +9,13 @@ import (
 
 // registries checks the schema registries of a source and a sink, and the options that their schemas replace.
 func (c *checker) registries(s *pb.Source, to *pb.Sink) {
+	const byRegistry = "leave the format out, and add ?registry=URL to the topic's URL"
+	if k := s.GetKafka(); k != nil && k.GetRegistry() == "" && s.GetFormat() == pb.Format_FORMAT_AVRO {
+		c.add("source.format", "is avro, which is for files", byRegistry)
+	}
+	if k := to.GetKafka(); k != nil && k.GetRegistry() == "" && to.GetFormat() == pb.Format_FORMAT_AVRO {
+		c.add("sink.format", "is avro, which is for files", byRegistry)
+	}
 	if registry := s.GetKafka().GetRegistry(); registry != "" {
 		c.registry("source.kafka.registry", registry)
 		own, namesFormat := presence{"source.kafka.registry", true}, s.GetFormat() != pb.Format_FORMAT_UNSPECIFIED && s.GetFormat() != pb.Format_FORMAT_JSON

@@ -87,6 +87,7 @@ func (c *checker) finiteTopics(s *pb.Source) {
 	switch f := s.GetFormat(); {
 	case len(s.GetFiles()) > 0:
 		c.add("source.files", "can come before a topic only in a stream", "name the files in the query, as in FROM 'old/*.json' UNION ALL BY NAME FROM input")
+	case f == pb.Format_FORMAT_AVRO: // see registries
 	case f != pb.Format_FORMAT_UNSPECIFIED && !formats.Of(f).Text:
 		c.add("source.format", "is "+ShortName(f), "the messages of a topic are lines, csv or json")
 	case s.GetCsv().GetHeader(), s.GetCsv().GetSkip() > 0:

@@ -59,12 +59,14 @@ func ShortNames(enum protoreflect.EnumDescriptor) []string {
 
 // Choices returns the short names of the values that a job may give an enum field.
 func Choices(field protoreflect.FieldDescriptor) []string {
-	names := ShortNames(field.Enum())
-	if field.ContainingMessage().Name() == "CommandOptions" && field.Enum().Name() == "Format" {
-		unpiped := formats.Names(func(r *formats.Row) bool { return !r.Piped })
-		return slices.DeleteFunc(names, func(name string) bool { return slices.Contains(unpiped, name) })
+	switch message := field.ContainingMessage().Name(); {
+	case message == "CommandOptions" && field.Enum().Name() == "Format":
+		return formats.Names(formats.Piped)
+	case message == "Sink", message == "FileSink":
+		inputOnly := []string{"avro", "bzip2", "xz"} // by name, because a client may lack the row of a format
+		return slices.DeleteFunc(ShortNames(field.Enum()), func(name string) bool { return slices.Contains(inputOnly, name) })
 	}
-	return names
+	return ShortNames(field.Enum())
 }
 
 // enumHint lists the allowed values.

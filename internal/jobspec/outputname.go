@@ -81,6 +81,8 @@ func CompressionOf(name string) (pb.Compression, string) {
 		return pb.Compression_COMPRESSION_ZSTD, rest
 	case ".bz2":
 		return pb.Compression_COMPRESSION_BZIP2, rest
+	case ".xz":
+		return pb.Compression_COMPRESSION_XZ, rest
 	}
 	return pb.Compression_COMPRESSION_UNSPECIFIED, name
 }
@@ -168,8 +170,8 @@ func (c *checker) fileTypes(files *pb.FileSink) {
 	if ext != "" && !IsExtension(ext) {
 		c.add("sink.files.extension", "is "+quoted(ext), "an extension with its dot, such as .csv.gz")
 	}
-	if compression == pb.Compression_COMPRESSION_BZIP2 {
-		c.add("sink.files.compression", "is bzip2, which is only for input", "gzip, zstd or none")
+	if IsInputOnly(compression) {
+		c.add("sink.files.compression", "is "+ShortName(compression)+", which is only for input", "gzip, zstd or none")
 	}
 	if f := files.GetDefaultFormat(); formats.Of(f).InputOnly {
 		c.add("sink.files.default_format", "is "+ShortName(f)+", which is only for input", formats.Names(formats.Writable).Or())

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-var compressed = regexp.MustCompile(`(?i)\.(gz|gzip|zst|zstd|bz2)$`)
+var compressed = regexp.MustCompile(`(?i)\.(gz|gzip|zst|zstd|bz2|xz)$`)
 
 // SplitName returns the values of {stem} and .{ext} for a file's name. Both leave out a suffix such as .gz.
 func SplitName(name string) (stem, extension string) {

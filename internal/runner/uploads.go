@@ -238,16 +238,16 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 	return nil
 }
 
-// lakeProblem checks that no Parquet file belongs to a Delta, Hudi or Iceberg table. The workers can't
+// lakeProblem checks that no Parquet or Avro file belongs to a Delta, Hudi or Iceberg table. The workers can't
 // check that, because they get only the files.
 func lakeProblem(ctx context.Context, src *pb.Source, files []*workpb.Fragment) error {
 	if l, _ := source.FindLake(ctx, src, source.Options{}); l != nil {
 		return fmt.Errorf("%s: is %s, which --upload can't send: put it in a bucket or in the workers' data roots", l.Name, formats.Of(l.Format).Title)
 	}
-	parquet := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
-		return cmp.Or(src.GetFormat(), source.FormatCalled(f.GetPath())) != pb.Format_FORMAT_PARQUET
+	suspects := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
+		return !source.MayBeInLake(cmp.Or(src.GetFormat(), source.FormatCalled(f.GetPath())))
 	})
-	return source.LakeProblem(src, parquet, nil)
+	return source.LakeProblem(src, suspects, nil)
 }
 
 // addPrograms adds the files that a stage's program or function needs.

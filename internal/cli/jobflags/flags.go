@@ -184,7 +184,7 @@ func (f *Flags) enum(name, path, usage string) *jobFlag {
 	enum, names := fieldAt(path).Enum(), jobspec.Choices(fieldAt(path))
 	added := flag(f, name, path, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
 		number, ok := jobspec.ParseEnum(enum, s)
-		if (s == "avro" || s == "protobuf") && strings.HasSuffix(name, "format") {
+		if s == "protobuf" && strings.HasSuffix(name, "format") {
 			return 0, errors.New("only a topic can have that format: leave the flag out, and add ?registry=URL to the topic's URL")
 		} else if !ok || slices.Contains(jobspec.ShortNames(enum), s) && !slices.Contains(names, s) {
 			return 0, fmt.Errorf("%q is not one of %s", s, strings.Join(names, ", "))

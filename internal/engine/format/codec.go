@@ -46,8 +46,8 @@ var formatCodecs = map[pb.Format]Codec{
 // CodecOf returns a format's codec; an empty one if it has none.
 func CodecOf(f pb.Format) Codec { return formatCodecs[f] }
 
-// Register adds a format whose files have a schema. Call it from the init function of the format's file in
-// this package. It panics if the codec lacks a function that the row needs.
+// Register adds a format whose files have a schema. Call it from an init function in this package, or
+// in one that package source imports. It panics if the codec lacks a function that the row needs.
 func Register(row formats.Row, c Codec) {
 	if c.Read == nil || row.InputOnly != (c.NewEncoder == nil) || (c.HasBlocks == nil) != (c.OpenBlocks == nil) {
 		panic("format: " + row.Title + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")

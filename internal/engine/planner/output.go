@@ -33,7 +33,7 @@ func (p *planner) look(ctx context.Context) (err error) {
 	if to, isTable := p.output.(*table.Table); isTable {
 		err = p.lookAtTable(ctx, to)
 	} else {
-		p.held, err = p.output.(sink.FileTarget).Look(ctx, cmp.Or(p.spec.GetSink().GetFormat(), source.FormatCalled(files.GetExtension())))
+		p.held, err = p.output.(sink.FileTarget).Look(ctx, cmp.Or(p.spec.GetSink().GetFormat(), source.FormatWritten(files.GetExtension())))
 	}
 	if err != nil {
 		return err
@@ -127,7 +127,7 @@ func (b *builder) resultFormat(ctx context.Context) (pb.Format, error) {
 // unchanged in any text format.
 func (b *builder) impliedFormat() pb.Format {
 	files := b.spec.GetSink().GetFiles()
-	called := source.FormatCalled(files.GetExtension())
+	called := source.FormatWritten(files.GetExtension())
 	if b.held != nil {
 		called = cmp.Or(called, b.held.Format)
 	}
@@ -139,13 +139,13 @@ func (b *builder) impliedFormat() pb.Format {
 	case b.flow.format != pb.Format_FORMAT_ARROW:
 		return cmp.Or(files.GetDefaultFormat(), b.flow.format)
 	}
-	if f := source.FormatCalled(cmp.Or(files.GetName(), location.Clean(files.GetFolder()))); formats.Of(f).HasColumns() {
+	if f := source.FormatWritten(cmp.Or(files.GetName(), location.Clean(files.GetFolder()))); formats.Of(f).HasColumns() {
 		return f
 	}
 	switch f := cmp.Or(files.GetDefaultFormat(), b.plan.GetFormat()); {
 	case f == pb.Format_FORMAT_LINES:
 		return cmp.Or(files.GetDefaultFormat(), pb.Format_FORMAT_CSV)
-	case formats.Of(f).InputOnly && source.FormatCalled(files.GetName()) == pb.Format_FORMAT_LINES:
+	case formats.Of(f).InputOnly && source.FormatWritten(files.GetName()) == pb.Format_FORMAT_LINES:
 		return pb.Format_FORMAT_LINES
 	case formats.Of(f).InputOnly, b.database != nil && files.GetDefaultFormat() == pb.Format_FORMAT_UNSPECIFIED:
 		return pb.Format_FORMAT_PARQUET
@@ -168,7 +168,7 @@ func (b *builder) suits(file, result pb.Format) bool {
 // checkFormat refuses a format that contradicts the names of the new files, or the folder's files.
 func (b *builder) checkFormat(want pb.Format) error {
 	files := b.spec.GetSink().GetFiles()
-	called := cmp.Or(source.FormatCalled(files.GetExtension()), want)
+	called := cmp.Or(source.FormatWritten(files.GetExtension()), want)
 	switch unwritable := source.Unwritable(files.GetName() + files.GetExtension()); {
 	case unwritable != "" && b.flow.format == pb.Format_FORMAT_ARROW: // a program may write any format
 		return processor.Fatal("records can't be written as %s: end the files' names in %s", unwritable, formats.Extensions(formats.WritesColumns).Or())
@@ -233,7 +233,7 @@ func (b *builder) extension(want pb.Format) string {
 	switch codec := path.Ext(strings.TrimSuffix(plain, ext)); {
 	case files.GetExtension() != "":
 		return files.GetExtension()
-	case !b.suits(source.FormatCalled(model), want):
+	case !b.suits(source.FormatWritten(model), want):
 		ext = cmp.Or(formats.Of(want).PartExtension, ".txt")
 	case b.held != nil && want == pb.Format_FORMAT_PARQUET && slices.Contains([]string{".snappy", ".zstd", ".gz"}, codec): // Spark's names
 		ext = codec + ext
@@ -256,7 +256,7 @@ func (b *builder) compress(step *workpb.EncodeStep, ext string) (string, error) 
 	}
 	own = cmp.Or(own, named)
 	has := func(f *workpb.Fragment) bool { return f.GetCompression() == own }
-	needsProgram := own == pb.Compression_COMPRESSION_BZIP2 && !b.passesText(row.ID) // Millrace only reads bzip2
+	needsProgram := jobspec.IsInputOnly(own) && !b.passesText(row.ID)
 	switch {
 	case own == pb.Compression_COMPRESSION_UNSPECIFIED:
 	case b.held != nil && !slices.ContainsFunc(b.held.Files, has):

@@ -231,7 +231,7 @@ func (b *builder) formatForPrinted() (want pb.Format, name string) {
 	if isTagged && name == "" && b.held != nil {
 		name = b.held.Files[0].GetName()
 	}
-	want = cmp.Or(jobspec.TableFormat(to), to.GetFormat(), source.FormatCalled(name))
+	want = cmp.Or(jobspec.TableFormat(to), to.GetFormat(), source.FormatWritten(name))
 	if isTagged && len(to.GetFiles().GetPartitionBy()) > 0 {
 		want = cmp.Or(want, pb.Format_FORMAT_CSV)
 	} else if isTagged && jobspec.SendsMessages(to) {

@@ -65,6 +65,9 @@ func dropAttributes(node any) {
 		if n["logicalType"] == "decimal" && !isDecimal(n) {
 			unneeded = append(unneeded, "logicalType", "precision", "scale")
 		}
+		if n["type"] == "record" && n["name"] == "" { // as Polars writes it
+			n["name"] = "unnamed"
+		}
 		for _, key := range unneeded {
 			delete(n, key)
 		}

@@ -51,7 +51,7 @@ func (f *layout) lookAgain(ctx context.Context, staging string, files []*workpb.
 	if f.mode == needsEmpty {
 		return nil
 	}
-	called := cmp.Or(source.FormatCalled(f.extension), f.encoding.GetFormat())
+	called := cmp.Or(source.FormatWritten(f.extension), f.encoding.GetFormat())
 	held, err := f.Look(ctx, called)
 	const changed = "the folder has changed while the job ran, and now holds %s; run the job again"
 	switch {

@@ -129,7 +129,8 @@ func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error)
 		return gzip.NewWriter(to), nil
 	case kind == pb.Compression_COMPRESSION_ZSTD && !bytes.HasPrefix(start, []byte("\x28\xb5\x2f\xfd")):
 		return zstd.NewWriter(to)
-	case kind == pb.Compression_COMPRESSION_BZIP2 && !bytes.HasPrefix(start, []byte("BZh")):
+	case kind == pb.Compression_COMPRESSION_BZIP2 && !bytes.HasPrefix(start, []byte("BZh")),
+		kind == pb.Compression_COMPRESSION_XZ && !bytes.HasPrefix(start, []byte("\xfd7zXZ\x00")):
 		return nil, processor.Fatal("the compression of %s is not supported: end the name in .gz or .zst", path)
 	}
 	return plain{to}, nil

@@ -17,7 +17,7 @@ import (
 
 // A file that is not what its name says is told by its name.
 func TestContentBesideItsCompression(t *testing.T) {
-	for _, ending := range []string{".gz", ".zst", ".bz2"} {
+	for _, ending := range []string{".gz", ".zst", ".bz2", ".xz"} {
 		path := write(t, filepath.Join(t.TempDir(), "x.csv"+ending), "no compressed data\n")
 		_, _, err := plan(t, files(path))
 		if class(err) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "after 0 bytes") {

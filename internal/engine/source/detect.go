@@ -22,6 +22,14 @@ func FormatCalled(path string) pb.Format {
 	return formats.Find(func(r *formats.Row) bool { return slices.Contains(r.Extensions, ext) })
 }
 
+// FormatWritten is FormatCalled for an output. It is unspecified for a format that only a program can write.
+func FormatWritten(path string) pb.Format {
+	if f := FormatCalled(path); !formats.Of(f).InputOnly {
+		return f
+	}
+	return pb.Format_FORMAT_UNSPECIFIED
+}
+
 // emptyBzip2 replaces the first block in an empty bzip2 file.
 const emptyBzip2 = "\x17rE8P\x90"
 
@@ -34,6 +42,8 @@ func compressionOf(b []byte) pb.Compression {
 		return pb.Compression_COMPRESSION_ZSTD
 	case len(b) > 9 && bytes.HasPrefix(b, []byte("BZh")) && (string(b[4:10]) == "1AY&SY" || string(b[4:10]) == emptyBzip2):
 		return pb.Compression_COMPRESSION_BZIP2
+	case bytes.HasPrefix(b, []byte("\xfd7zXZ\x00")):
+		return pb.Compression_COMPRESSION_XZ
 	}
 	return pb.Compression_COMPRESSION_NONE
 }

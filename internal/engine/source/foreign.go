@@ -22,7 +22,7 @@ type foreignFormat struct {
 	offset     int
 	inside     []string // if there are any, the file's start also contains one of them
 	advice     string   // how to read it; FILE stands for its path
-	tool       string   // the program that unpacks it; empty if it is no archive or compression
+	tool       string   // a pattern for the program that unpacks it; empty if it is no archive or compression
 }
 
 const (
@@ -35,7 +35,6 @@ const (
 
 // foreignFormats are tried in order.
 var foreignFormats = []foreignFormat{
-	{name: "an Avro file", extensions: ".avro", marks: []string{"Obj\x01"}, advice: convertAdvice},
 	{name: "an ORC file", extensions: ".orc", marks: []string{"ORC"}, advice: convertAdvice},
 	{name: "a SQLite database", extensions: ".sqlite .sqlite3 .db", marks: []string{"SQLite format 3\x00"},
 		advice: "export a table, as in sqlite3 -csv -header FILE 'SELECT * FROM t' | millrace run … -, or " + recipeAdvice + "#sqlite-and-mysql"},
@@ -54,7 +53,7 @@ var foreignFormats = []foreignFormat{
 	{name: "a Feather file of version 1", marks: []string{"FEA1"}, advice: convertAdvice},
 	{name: "a Hadoop sequence file", marks: []string{"SEQ\x06"}, advice: convertAdvice},
 
-	{name: "compressed by xz", tool: "xz", extensions: ".xz .lzma", marks: []string{"\xfd7zXZ\x00"}, advice: "use a pipe, as in xz -dc FILE | millrace run … -"},
+	{name: "compressed by LZMA", tool: "(xz|lz|lzma)", extensions: ".lzma", marks: []string{"\x5d\x00\x00"}, advice: "use a pipe, as in xz -dc FILE | millrace run … -"},
 	{name: "compressed by lz4", tool: "lz4", extensions: ".lz4", marks: []string{"\x04\x22\x4d\x18"}, advice: "use a pipe, as in lz4 -dc FILE | millrace run … -"},
 	{name: "compressed by Snappy", tool: "snzip", extensions: ".snappy .sz", marks: []string{"\xff\x06\x00\x00sNaPpY"}, advice: unpackAdvice},
 	{name: "compressed by lzop", tool: "lzo", extensions: ".lzo", marks: []string{"\x89LZO\x00"}, advice: unpackAdvice},
@@ -123,8 +122,8 @@ func IsBinary(start []byte) bool {
 // Millrace can't write; otherwise "".
 func Unwritable(path string) string {
 	compression, name := jobspec.CompressionOf(strings.ToLower(path))
-	if compression == pb.Compression_COMPRESSION_BZIP2 {
-		return ".bz2"
+	if jobspec.IsInputOnly(compression) {
+		return filepath.Ext(strings.ToLower(path))
 	}
 	ext := filepath.Ext(name)
 	if formats.Of(FormatCalled(path)).InputOnly {
@@ -151,7 +150,7 @@ func archiveOf(file *workpb.Fragment, start []byte) *Archive {
 	return nil
 }
 
-// UnpackedBy reports whether a command names a tool for the archive, such as xzcat or bsdtar.
+// UnpackedBy reports whether a command names a tool for the archive, such as lz4cat or bsdtar.
 func (a *Archive) UnpackedBy(command string) bool {
 	return regexp.MustCompile(`\b(f?un|bsd)?` + a.tool + `(cat|grep)?\b`).MatchString(command)
 }

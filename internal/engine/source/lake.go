@@ -110,11 +110,17 @@ func (l lakeFormat) isIn(folder string, in *roots.Roots) bool {
 	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return name.MatchString(e.Name()) })
 }
 
-// LakeProblem returns a problem if one of a source's local Parquet files lies in a Delta, Hudi or Iceberg
+// MayBeInLake reports whether a Delta, Hudi or Iceberg table can have files of a format. Iceberg has Avro
+// files as manifests, and may have them as data.
+func MayBeInLake(f pb.Format) bool {
+	return f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_AVRO
+}
+
+// LakeProblem returns a problem if one of a source's local Parquet or Avro files lies in a Delta, Hudi or Iceberg
 // table. A source that is one file by its own name may be read, and so may a table's hidden folders.
-func LakeProblem(src *pb.Source, parquet []*workpb.Fragment, in *roots.Roots) error {
+func LakeProblem(src *pb.Source, files []*workpb.Fragment, in *roots.Roots) error {
 	seen := map[string]bool{}
-	for _, f := range parquet {
+	for _, f := range files {
 		if entries := src.GetFiles(); IsObject(f) || len(entries) == 1 && filepath.Clean(entries[0]) == f.GetName() {
 			continue
 		}
@@ -141,7 +147,7 @@ func (l lakeFormat) problem(folder string) error {
 func foldersAbove(f *workpb.Fragment, seen map[string]bool) (folders []string) {
 	for folder := location.Dir(f.GetPath()); !seen[folder]; folder = location.Dir(folder) {
 		seen[folder], folders = true, append(folders, folder)
-		if name := location.Base(folder); hidden(name) && !strings.Contains(name, "=") {
+		if name := location.Base(folder); hidden(name) && !isPartition(name) {
 			break
 		}
 	}
@@ -161,7 +167,7 @@ func remoteLakeProblem(ctx context.Context, src *pb.Source, listings []*listing)
 		var folders []string
 		seen := map[string]bool{}
 		for _, f := range l.files {
-			if cmp.Or(src.GetFormat(), FormatCalled(f.GetPath())) == pb.Format_FORMAT_PARQUET {
+			if MayBeInLake(cmp.Or(src.GetFormat(), FormatCalled(f.GetPath()))) {
 				folders = append(folders, foldersAbove(f, seen)...)
 			}
 		}

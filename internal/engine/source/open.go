@@ -12,6 +12,7 @@ import (
 
 	"github.com/klauspost/compress/gzip"
 	"github.com/klauspost/compress/zstd"
+	"github.com/mikelolasagasti/xz"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -131,6 +132,8 @@ func openCompressed(ctx context.Context, f *workpb.Fragment, o Options) (*decomp
 		err = d.zstd(raw)
 	case pb.Compression_COMPRESSION_BZIP2:
 		d.in = bzip2.NewReader(bufio.NewReaderSize(raw, 64<<10))
+	case pb.Compression_COMPRESSION_XZ:
+		err = d.xz(raw)
 	}
 	if err != nil && err != io.EOF {
 		err = d.failed(err) // before Close, because it checks the file
@@ -229,6 +232,16 @@ func (d *decompressor) zstd(raw io.Reader) error {
 	return z.Reset(raw)
 }
 
+// maxXZDictionary limits the memory that the header of an xz block may ask for. xz -9 asks for 64 MiB.
+const maxXZDictionary = 256 << 20
+
+func (d *decompressor) xz(raw io.Reader) (err error) {
+	if d.fragment.GetSizeBytes() > 0 { // an empty file has no content
+		d.in, err = xz.NewReader(bufio.NewReaderSize(raw, 64<<10), maxXZDictionary)
+	}
+	return err
+}
+
 // Read returns the next bytes. At the end it checks that the file is unchanged.
 func (d *decompressor) Read(p []byte) (int, error) {
 	n, err := d.in.Read(p)
@@ -247,6 +260,10 @@ func (d *decompressor) failed(err error) error {
 	}
 	if changed := verify(d.file, d.fragment); changed != nil {
 		return changed
+	}
+	if errors.Is(err, xz.ErrMemlimit) {
+		return processor.Fatal("%s: its xz data needs a dictionary of over %d MiB: use a pipe, as in xz -dc FILE | millrace run … -",
+			d.fragment.GetPath(), maxXZDictionary>>20)
 	}
 	what := "is corrupt"
 	if errors.Is(err, io.ErrUnexpectedEOF) {

@@ -17,6 +17,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	_ "github.com/millrace/millrace/internal/engine/avrofile" // registers its codec
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/formats"

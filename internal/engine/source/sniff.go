@@ -232,15 +232,15 @@ func (s *sniffer) settleGuesses() {
 	}
 }
 
-// lakeProblem is LakeProblem for the Parquet files. The client has checked those that it uploaded.
+// lakeProblem is LakeProblem for the Parquet and Avro files. The client has checked those that it uploaded.
 func (s *sniffer) lakeProblem() error {
-	var parquet []*workpb.Fragment
+	var files []*workpb.Fragment
 	for i, t := range s.traits {
-		if t.format == pb.Format_FORMAT_PARQUET && !s.options.uploaded() {
-			parquet = append(parquet, s.fragments[i])
+		if MayBeInLake(t.format) && !s.options.uploaded() {
+			files = append(files, s.fragments[i])
 		}
 	}
-	return LakeProblem(s.source, parquet, s.options.Roots)
+	return LakeProblem(s.source, files, s.options.Roots)
 }
 
 // longJSONStart extends the start of a JSON file whose first line is long.

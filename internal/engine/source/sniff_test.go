@@ -80,12 +80,11 @@ func TestForeignFilesAreNamed(t *testing.T) {
 		"PK\x03\x04\x14\x00[Content_Types].xml":   "Excel",
 		"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1":        "Excel",
 		strings.Repeat("\x00", 257) + "ustar\x00": "tar",
-		"Obj\x01\x04\x16avro.schema":              "Avro",
 		"ORC\x0a\x06\x12\x04":                     "ORC",
 		"SQLite format 3\x00":                     "SQLite",
 		"WARC/1.0\r\nWARC-Type: warcinfo\r\n":     "WARC",
 		"\x01\x02\x03\x04\x05\x06\x07\x08DUCK@":   "DuckDB",
-		"\xfd7zXZ\x00":                            "xz -dc ",
+		"\x5d\x00\x00\x80\x00":                    "xz -dc ",
 		"\x89HDF\r\n\x1a\n":                       "HDF5",
 		"\x80\x04\x95":                            "pickle",
 		"%PDF-1.4\n":                              "PDF",
@@ -114,7 +113,7 @@ func TestForeignFilesAreNamed(t *testing.T) {
 			t.Errorf("got %v, want %q", s.Packed, want)
 		}
 	}
-	if _, err := sniffed(t, &pb.Source{}, "a.csv", "a\n", "b.avro", "Obj\x01"); err == nil || !strings.Contains(err.Error(), "b.avro: is an Avro file") {
+	if _, err := sniffed(t, &pb.Source{}, "a.csv", "a\n", "b.orc", "ORC\x01"); err == nil || !strings.Contains(err.Error(), "b.orc: is an ORC file") {
 		t.Errorf("beside a CSV file: %v", err)
 	}
 }
@@ -253,7 +252,7 @@ func TestJSONDocuments(t *testing.T) {
 
 func TestSniffNeverPanics(t *testing.T) {
 	for _, text := range []string{"\"", "\x00", "\n", "\r", ",", "{", "\"\n\"", "\xff", "BZh", "\x1f", "PAR1", "ARROW1", "\xff\xff\xff\xff\x00\x00\x00\x00"} {
-		for _, name := range []string{"a.csv", "a", "a.json", "a.parquet", "a.arrow", "a.txt.gz", "a.arrows.zst", "a.csv.bz2"} {
+		for _, name := range []string{"a.csv", "a", "a.json", "a.parquet", "a.arrow", "a.txt.gz", "a.arrows.zst", "a.csv.bz2", "a.csv.xz", "a.avro"} {
 			sniffed(t, &pb.Source{}, name, text)
 		}
 	}

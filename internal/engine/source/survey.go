@@ -156,6 +156,9 @@ func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*He
 		return nil, err
 	}
 	h := &Held{Sniffed: *sniffed, Files: files}
+	if row := formats.Of(h.Format); row.InputOnly && row.Types == formats.Stored { // only a program can add such files
+		h.Format, h.Packed = pb.Format_FORMAT_LINES, Problemf("%s: is %s", files[0].GetPath(), row.Title)
+	}
 	switch {
 	case h.Packed != nil, h.Format == pb.Format_FORMAT_LINES:
 		h.Columns = nil

@@ -39,6 +39,7 @@ __all__ = [
     "map",
     "range",
     "read",
+    "read_avro",
     "read_binary_files",
     "read_csv",
     "read_delta",
@@ -64,6 +65,7 @@ from_numpy = _local.from_numpy
 read_parquet = _local.read_parquet
 read_csv = _local.read_csv
 read_json = _local.read_json
+read_avro = _local.read_avro
 read_delta = read_deltalake = scan_delta = _local.read_delta
 read_iceberg = scan_iceberg = _local.read_iceberg
 read_sql = read_sql_table = read_sql_query = read_database_uri = _local.read_sql

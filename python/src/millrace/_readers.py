@@ -100,6 +100,7 @@ class Readers:
     read_parquet = _reader_of("parquet")
     read_csv = _reader_of("csv")
     read_json = _reader_of("json")
+    read_avro = _reader_of("avro")
 
     @also(path="source", table="source")
     def read_delta(

@@ -135,7 +135,7 @@ var alternatives = []struct{ prefixes, advice string }{
 	{"postgres_", "write FROM 'postgres://user@host/database?table=name', or ?query=SELECT …"},
 	{"mysql_ sqlite_ odbc_ read_duckdb", "export the table as CSV or Parquet; a pipe works too, as in --table t=<(sqlite3 -csv -header a.db 'SELECT * FROM t')"},
 	{"parquet_ sniff_csv", "millrace describe FILE shows a file's format, columns and types"},
-	{"read_xlsx read_avro st_read", "save the data as CSV or Parquet, and write FROM 'data.csv'"},
+	{"read_xlsx st_read", "save the data as CSV or Parquet, and write FROM 'data.csv'"},
 	{"read_text read_blob read_json_objects read_ndjson_objects", "name the files as the input, add --format lines, and write SELECT filename, line FROM input"},
 	{"glob", "write the pattern in quotes, as in SELECT DISTINCT filename FROM 'logs/*.csv'"},
 	{"histogram", "use the aggregate, as in SELECT histogram(x) FROM t, or histogram(x, equi_width_bins(0, 100, 10, true))"},

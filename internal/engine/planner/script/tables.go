@@ -63,7 +63,7 @@ func (t *tree) check(p *place) error {
 }
 
 // bareFile matches the file names that need no quotes, such as data.csv.gz.
-var bareFile = regexp.MustCompile(`(?i)^\w+(\.\w+)?\.(csv|tsv|json|jsonl|ndjson|parquet)(\.(gz|zst))?$`)
+var bareFile = regexp.MustCompile(`(?i)^\w+(\.\w+)?\.(csv|tsv|json|jsonl|ndjson|parquet|avro)(\.(gz|zst|bz2|xz))?$`)
 
 // refAt returns the reference that a node is; nil if it is none.
 func (t *tree) refAt(p *place) *Ref {

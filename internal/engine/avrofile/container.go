@@ -1,0 +1,173 @@
+package avrofile
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"compress/bzip2"
+	"compress/flate"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/mikelolasagasti/xz"
+	"github.com/twmb/avro/ocf"
+)
+
+const (
+	magic = "Obj\x01"
+	// markerBytes is the size of the marker that follows the header and each block.
+	markerBytes = 16
+	// maxHeaderBytes limits the keys and values in a file's header, which has the schema.
+	maxHeaderBytes = 8 << 20
+	// maxBlockBytes limits a block, also when it is decompressed, and the JSON text of a record.
+	maxBlockBytes = 256 << 20
+)
+
+var errCutOff = errors.New("it ends too early")
+
+// container reads the blocks of a file. The library's reader only gives values as Go types, which lose some of
+// Avro's.
+type container struct {
+	in            *bufio.Reader
+	schema, codec string
+	marker        []byte
+	decompress    func(block []byte, limit int64) ([]byte, error) // nil before the first block
+	err           error                                           // the first one; later reads do nothing
+}
+
+// openContainer reads a file's header.
+func openContainer(in *bufio.Reader) (*container, error) {
+	c := &container{in: in, codec: "null"}
+	if start := c.take(int64(len(magic))); c.err == nil && string(start) != magic {
+		return nil, errors.New("it doesn't begin like an Avro file")
+	}
+	room := int64(maxHeaderBytes)
+	text := func() string {
+		value := c.sized("its header", room)
+		room -= int64(len(value)) + 1
+		return string(value)
+	}
+	for count := c.long(); count != 0; count = c.long() {
+		if count < 0 {
+			count = -count
+			c.long() // the entries' size in bytes
+		}
+		for ; count != 0 && c.err == nil; count-- {
+			switch key, value := text(), text(); key {
+			case "avro.schema":
+				c.schema = value
+			case "avro.codec":
+				c.codec = cmp.Or(value, c.codec)
+			}
+		}
+	}
+	c.marker = c.take(markerBytes)
+	return c, c.err
+}
+
+// next returns a block's content, and the number of its records; io.EOF after the last block.
+func (c *container) next() (content []byte, records int64, err error) {
+	if _, err := c.in.Peek(1); err != nil {
+		return nil, 0, err
+	}
+	records = c.long()
+	block := c.sized("a block", maxBlockBytes)
+	switch marker := c.take(markerBytes); {
+	case c.err != nil:
+		return nil, 0, c.err
+	case !bytes.Equal(marker, c.marker):
+		return nil, 0, errors.New("a block doesn't end with the file's sync marker")
+	case records < 0 || records > maxBlockBytes: // a record may have no bytes, so only this number ends the block
+		return nil, 0, fmt.Errorf("a block claims to have %d records", records)
+	}
+	if c.decompress == nil { // not with the header: a program that gets the file's path may know more codecs
+		if c.decompress, err = decompressorOf(c.codec); err != nil {
+			return nil, 0, err
+		}
+	}
+	if content, err = c.decompress(block, maxBlockBytes); err != nil {
+		return nil, 0, fmt.Errorf("a block can't be decompressed by %s: %v", c.codec, err)
+	}
+	return content, records, nil
+}
+
+// check keeps the first error.
+func (c *container) check(err error) {
+	if err == io.EOF || err == io.ErrUnexpectedEOF {
+		err = errCutOff
+	}
+	c.err = cmp.Or(c.err, err)
+}
+
+// long reads a number; 0 after an error.
+func (c *container) long() int64 {
+	if c.err != nil {
+		return 0
+	}
+	n, err := binary.ReadVarint(c.in)
+	c.check(err)
+	return n
+}
+
+// sized reads a length, and as many bytes.
+func (c *container) sized(what string, limit int64) []byte {
+	size := c.long()
+	if size < 0 || size > limit {
+		c.check(fmt.Errorf("%s is damaged, or above the limit of %d MiB for a header and %d MiB for a block", what, maxHeaderBytes>>20, maxBlockBytes>>20))
+	}
+	return c.take(size)
+}
+
+// take reads n bytes. Its buffer grows with the bytes that really arrive.
+func (c *container) take(n int64) []byte {
+	if c.err != nil {
+		return nil
+	}
+	taken := bytes.NewBuffer(make([]byte, 0, min(n, 1<<20)+bytes.MinRead))
+	_, err := io.CopyN(taken, c.in, n)
+	c.check(err)
+	return taken.Bytes()
+}
+
+// decompressorOf returns the function for the blocks of a codec. It fails if their content exceeds a limit.
+func decompressorOf(name string) (_ func(block []byte, limit int64) ([]byte, error), err error) {
+	var codec ocf.Codec
+	switch name {
+	case "null":
+		return func(block []byte, _ int64) ([]byte, error) { return block, nil }, nil
+	case "bzip2":
+		return func(block []byte, limit int64) ([]byte, error) {
+			return readAll(bzip2.NewReader(bytes.NewReader(block)), limit)
+		}, nil
+	case "xz":
+		z, err := xz.NewReader(nil, xz.DefaultDictMax) // all blocks share its dictionary's memory
+		return func(block []byte, limit int64) ([]byte, error) {
+			if err := z.Reset(bytes.NewReader(block)); err != nil {
+				return nil, err
+			}
+			return readAll(z, limit)
+		}, err
+	case "deflate":
+		codec = ocf.DeflateCodec(flate.DefaultCompression)
+	case "snappy":
+		codec = ocf.SnappyCodec()
+	case "zstandard":
+		codec, err = ocf.ZstdCodec(nil, nil) // it starts no goroutine, and so needs no Close
+	default:
+		err = fmt.Errorf("its codec %.40q is not supported: write it with deflate, snappy, zstandard, bzip2 or xz", name)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return codec.(ocf.BoundedDecompressor).DecompressBounded, nil
+}
+
+func readAll(from io.Reader, limit int64) ([]byte, error) {
+	content, err := io.ReadAll(io.LimitReader(from, limit+1))
+	if int64(len(content)) > limit {
+		return nil, fmt.Errorf("it has more than %d bytes", limit)
+	}
+	return content, err
+}

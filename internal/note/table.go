@@ -33,8 +33,10 @@ var (
 		"guessed that $file is lines: they have $fields fields each, but no header ($1, or $2)", asLines, asCSV)
 	GuessedDelimiter = row("guessed_delimiter", Warning,
 		"guessed the delimiter $delimiter for $file ($1 fits too)", otherDelimiter)
-	GuessedOneColumn = row("guessed_one_column", Warning, "guessed that $file has one column ($1 fits too)", otherDelimiter)
-	GuessedHeader    = row("guessed_header", Warning,
+	GuessedOneColumn  = row("guessed_one_column", Warning, "guessed that $file has one column ($1 fits too)", otherDelimiter)
+	GuessedNoPreamble = row("guessed_no_preamble", Warning,
+		"guessed where the table in $file begins, but it may have a preamble up to line $lines ($1 skips that)", set("source.csv.skip", "$lines"))
+	GuessedHeader = row("guessed_header", Warning,
 		"guessed that $file begins with a header ($1 reads it as a record)", set("source.csv.header", "false"))
 	GuessedNoHeader = row("guessed_no_header", Warning,
 		"guessed that $file has no header ($1 reads its first line as one)", set("source.csv.header", "true"))
@@ -163,7 +165,7 @@ var (
 		"skipped the folder names $column=…, because the files have that column ($1 takes the folders' values)",
 		set("source.hive_partitioning", "true"))
 	SkippedHidden = row("skipped_hidden", Warning,
-		"skipped $files $file: names that begin with _ or . are read only if the path or pattern has that character")
+		"skipped $files $file: names that begin with _ or . are read only if the path or pattern has that character, or with --hidden")
 	SkippedLinks      = row("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = row("skipped_special", Warning, "skipped $files $file")
 	SkippedCompressed = row("skipped_compressed", Warning,

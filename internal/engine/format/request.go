@@ -239,6 +239,9 @@ func Reason(bad reader.Bad, f pb.Format) string {
 		hint = "to read it, use " + flags
 	case errors.As(err, new(reader.UnknownField)):
 		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
+	case count.Has == 1 && reader.RareDelimiterIn(bad.Record) != "":
+		delimiter := strings.Trim(strconv.Quote(reader.RareDelimiterIn(bad.Record)), `"`)
+		hint = "the delimiter may be another, as in " + note.Flag("", "csv-delimiter", delimiter) + "; --csv-null-padding reads missing fields as NULL"
 	case count == reader.FieldCount{Has: 1, Wanted: 2} && bad.Offset == 0: // it may be the header of one column
 		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
 	case count.Has < count.Wanted:

@@ -149,13 +149,18 @@ func (b *builder) noteLosses(result pb.Format) {
 		kept := slices.DeleteFunc(format.NamesOf(in.columns), func(name string) bool {
 			return len(b.flow.columns) > 0 && format.Find(b.flow.columns, name) == nil
 		})
-		for _, name := range kept {
-			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone()); lost != "" {
-				in.source.Note(note.ChangedOnRead.New("column", name, "change", lost))
-			}
-		}
+		in.noteLost(kept, b.spec.GetTimeZone())
 		if keys := metadataOf(in.sniffed.Shapes, kept); formats.Of(result).Metadata && len(kept) > 0 && keys != "" {
 			in.source.Note(note.DroppedMetadata.New("keys", keys))
+		}
+	}
+}
+
+// noteLost notes what a job in a time zone loses of some columns.
+func (p *planner) noteLost(columns []string, zone string) {
+	for _, name := range columns {
+		if lost := lossOf(p.sniffed.Shapes, name, zone); lost != "" {
+			p.source.Note(note.ChangedOnRead.New("column", name, "change", lost))
 		}
 	}
 }

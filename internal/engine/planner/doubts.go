@@ -40,10 +40,14 @@ func (p *planner) typeFlag(c *workpb.Column, typ string) string {
 	return p.flag("types", jobspec.SQLName(c.GetName())+" "+typ)
 }
 
-// noteDialect notes a doubtful delimiter, or else a doubtful header: the header depends on the delimiter.
+// noteDialect notes a doubtful preamble, or else delimiter, or else header: each depends on those before it.
 func (f *csvFiles) noteDialect() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	name := f.nameOf(leader.fragment)
+	if t.OtherSkip > 0 {
+		f.noteGuess(note.GuessedNoPreamble, "file", name, "lines", strconv.Itoa(t.OtherSkip))
+		return
+	}
 	if t.OtherDelimiter != "" {
 		guess := note.GuessedDelimiter
 		if len(f.plan.GetColumns()) == 1 {

@@ -44,6 +44,9 @@ func guessesAt(t *testing.T, options string, files []string) (notes, types strin
 
 func TestDoubtfulGuessesAreNoted(t *testing.T) {
 	const header = "that 0.csv begins with a header (--csv-header=false reads it as a record)"
+	skip := func(lines int) string {
+		return fmt.Sprintf("where the table in 0.csv begins, but it may have a preamble up to line %d (--csv-skip %[1]d skips that)", lines)
+	}
 	for _, c := range []struct{ files, options, notes, types string }{ // ¶ separates files; empty types are not checked
 		{"AD,Andorra\nAT,Austria\nBE,Belgium\n", "", header, ""},
 		{"Alice,London\nBob,New York\n", "", header, ""},
@@ -67,6 +70,22 @@ func TestDoubtfulGuessesAreNoted(t *testing.T) {
 		{"1,a;b\n2,c;d\n", "", `the delimiter "," for 0.csv (--csv-delimiter ';' fits too)`, ""},
 		{"1,a;b\n2,c;d\n", "csv: {delimiter: ','}", "", ""},
 		{"id,tags\n1,a;b\n", "", "", ""},
+		{"Graz#Platz, 1#8010\nLinz#Platz, 2#4020\nWien#Rathaus#1010\n", "", `the delimiter "," for 0.csv (--csv-delimiter '#' fits too)`, ""},
+		{"Graz^Platz, 1^8010\nLinz^Platz, 2^4020\n", "", `the delimiter "," for 0.csv (--csv-delimiter '^' fits too)`, ""},
+		{"Graz#Platz#8010\nLinz#Platz#4020\n", "", "that 0.csv has one column (--csv-delimiter '#' fits too)", ""},
+		{"1::Heat::1995\n2::Up::2009\n", "", "that 0.csv has one column (--csv-delimiter '::' fits too)", ""},
+		{"1,#ff0000,#000000\n2,#00ff00,#ffffff\n", "", "", ""},
+		{"color\n#ff0000\n#00ff00\n", "", "", ""},
+
+		{"HTTP/1.1 200 OK\nDate: Mon, 05 Jan\nServer: nginx\nExpires: Tue, 06 Jan\nAge: none\n\nid,name,city\n1,Ann,Graz\n", "", skip(6), ""},
+		{"Station;Graz\nLat;47\n\nday;min;max\n2026-01-01;1;2\n", "", skip(3), ""},
+		{"Station;Graz\r\nLand;AT\r\n\r\nday;min\r\n2026-01-01;1\r\n", "", skip(3), ""},
+		{"Title\nOne\nTwo\nThree\n\nname\tcity\nAnn\tGraz\nBo\tLinz\n", "", skip(5), ""},
+		{"Title\nOne\nTwo\nThree\n\n1,Ann,Graz\n2,Bo,Linz\n", "", skip(5), ""},
+		{strings.Repeat("remark\n", 12) + "id,name\n1,Ann\n", "", skip(12), ""},
+		{"name\nAnn\nBo\nCy\n\nSmith, John\nLee, Ann\n", "", "", ""},
+		{"id,name\n1,Ann\n\n2,Bo\n\n3,Cy\n", "", "", ""},
+		{"id,name\n1,Ann\n2,Bo\n\nid,name\n3,Cy\n", "", header, ""},
 		{"full name\nAnn Lee\nBo Ek\n", "", "", ""},
 		{"2026-01-02 10:00:00\n2026-01-03 10:00:00\n", "", "", ""},
 
@@ -90,6 +109,10 @@ func TestDoubtfulGuessesAreNoted(t *testing.T) {
 		{"v\n1.10\n1.1\n", "types: v DOUBLE", "", ""},
 		{"v\n1.9\n1.10\n", "", "DOUBLE for the column v, which has both 1.9 and 1.10 (--types 'v VARCHAR' changes that)", ""},
 		{"v\n22.04\n1.1\n1.10\n", "", "DOUBLE for the column v, which has both 1.1 and 1.10 (--types 'v VARCHAR' changes that)", ""},
+		{"v\n3.10\n3.11\n3.12\n", "", "DOUBLE for the column v, which has both 3.10 and 3.11 (--types 'v VARCHAR' changes that)", ""},
+		{"v\n2.7\n3.10\n", "", "DOUBLE for the column v, which has both 3.10 and 2.7 (--types 'v VARCHAR' changes that)", ""},
+		{"os_version\n22.04\n22.10\n", "", "DOUBLE for the column os_version, which has versions such as 22.10 (--types 'os_version VARCHAR' changes that)", ""},
+		{"price,height,rate,conversion\n3.10,1.70,1.10,0.10\n4.20,1.71,1.11,0.25\n3.25,1.80,1.09,0.30\n", "", "", ""},
 		{"v\n12\n1e5\n", "", "DOUBLE for the column v, which has 1e5 among integers (--types 'v VARCHAR' changes that)", ""},
 		{"v\n900\n12e3\n", "", "VARCHAR for the column v, which has codes such as 12e3 (--types 'v DOUBLE' sorts and compares it as numbers)", ""},
 		{"a,b,c\n1.50,1e-05,007\n2.00,nan,12e3\n", "", "", "DOUBLE, DOUBLE, VARCHAR"},

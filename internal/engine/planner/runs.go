@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/placeholder"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -99,7 +100,8 @@ func (p *planner) detectMedia(files []*workpb.Fragment) {
 // readLists describes a source of lists: CSV without a header, with one numbered column for each list.
 func (p *planner) readLists(fragments []*workpb.Fragment) {
 	for i, list := range p.spec.GetSource().GetLists() {
-		p.columns = append(p.columns, &workpb.Column{Name: strconv.Itoa(i + 1), Type: p.listType(list)})
+		name := strconv.Itoa(i + 1)
+		p.columns = append(p.columns, &workpb.Column{Name: name, Type: p.listType(name, list)})
 	}
 	p.sniffed = &source.Sniffed{Format: pb.Format_FORMAT_CSV}
 	p.plan.Fragments, p.plan.Format, p.plan.Columns = fragments, pb.Format_FORMAT_CSV, p.columns
@@ -107,12 +109,15 @@ func (p *planner) readLists(fragments []*workpb.Fragment) {
 }
 
 // listType returns the type of a list's column. Programs and functions get text.
-func (p *planner) listType(list *pb.ValueList) string {
+func (p *planner) listType(column string, list *pb.ValueList) string {
 	var values reader.Union
 	for _, value := range list.GetValues() {
 		if value != "" && p.spec.GetStages()[0].GetSql() != "" {
 			values.AddField(value)
 		}
+	}
+	if has := values.Doubt().Has; has != "" && values.Type() == "DOUBLE" {
+		p.addNote(note.ChangedOnRead.New("column", column, "change", "has "+has+", and is read as DOUBLE: to keep the text, use a CSV file with --all-text"))
 	}
 	return values.Type()
 }

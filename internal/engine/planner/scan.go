@@ -62,6 +62,7 @@ func (b *builder) placeScans(ctx context.Context) error {
 		}
 	}
 	b.addSelections(ctx)
+	b.noteReadLosses(ctx)
 	replans := slices.ContainsFunc(b.stages, (*workpb.StagePlan).GetReplans)
 	scans := []*workpb.Scan{{Count: uint32(len(b.plan.GetFragments()))}}
 	for _, t := range slices.Concat(b.tables, b.copiedTables) {

@@ -21,14 +21,46 @@ func (b *builder) isRemoteParquet(files *workpb.Plan) bool {
 
 // addSelections tells each query's step what it needs of remote Parquet files.
 func (b *builder) addSelections(ctx context.Context) {
+	b.eachQueryOver(b.isRemoteParquet, func(step *workpb.SqlStep, tables []*workpb.Table) {
+		step.Selections = b.selections(ctx, step, tables)
+	})
+}
+
+// noteReadLosses notes what the queries lose of the columns that they read, even if the result lacks these.
+func (b *builder) noteReadLosses(ctx context.Context) {
+	readers := map[*workpb.Plan]*planner{b.plan: b.planner}
+	for _, t := range b.tables {
+		if in := b.described[t]; in != nil {
+			readers[t.GetFiles()] = in
+		}
+	}
+	loses := func(files *workpb.Plan) bool {
+		in := readers[files]
+		hasLoss := func(s *source.Shape) bool { return len(s.Losses)+len(s.Zones) > 0 }
+		return in != nil && in.sniffed != nil && slices.ContainsFunc(in.sniffed.Shapes, hasLoss)
+	}
+	b.eachQueryOver(loses, func(step *workpb.SqlStep, tables []*workpb.Table) {
+		selections := b.selections(ctx, step, tables)
+		for i, t := range tables {
+			read := format.NamesOf(t.GetColumns())
+			if selections != nil && selections[i] != nil {
+				read = selections[i].GetColumns()
+			}
+			readers[t.GetFiles()].noteLost(read, b.spec.GetTimeZone())
+		}
+	})
+}
+
+// eachQueryOver visits the queries that read some kind of files, each with its tables of that kind.
+func (b *builder) eachQueryOver(matches func(files *workpb.Plan) bool, visit func(*workpb.SqlStep, []*workpb.Table)) {
 	for _, stage := range b.stages {
 		for i, step := range stage.GetSteps() {
 			tables := slices.Clone(step.GetSql().GetTables())
 			if i == 0 && step.GetSql() != nil {
 				tables = append(tables, &workpb.Table{Name: "batch", Columns: step.GetSql().GetColumns(), Files: b.scannedBy(stage)})
 			}
-			if tables = slices.DeleteFunc(tables, func(t *workpb.Table) bool { return !b.isRemoteParquet(t.GetFiles()) }); len(tables) > 0 {
-				step.GetSql().Selections = b.selections(ctx, step.GetSql(), tables)
+			if tables = slices.DeleteFunc(tables, func(t *workpb.Table) bool { return !matches(t.GetFiles()) }); len(tables) > 0 {
+				visit(step.GetSql(), tables)
 			}
 		}
 	}

@@ -63,13 +63,13 @@ func DetectCSV(samples []Sample, given Given) *Table {
 		trials = append(trials, d.tryQuotes(delimiter))
 	}
 	best := slices.MaxFunc(trials, d.compare)
-	other := d.otherDelimiter(best, trials)
+	other, skip := d.otherDelimiter(best, trials), d.otherSkip(best, trials)
 	if d.needsCloserLook(best) {
 		d.window = math.MaxInt
 		best = d.tryQuotes(best.Delimiter)
 	}
 	t := d.table(best)
-	t.Leader, t.OtherDelimiter = leader, other
+	t.Leader, t.OtherDelimiter, t.OtherSkip = leader, other, skip
 	return t
 }
 

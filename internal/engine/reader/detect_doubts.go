@@ -104,7 +104,20 @@ func standsOut(field string, values []string) bool {
 }
 
 // rareDelimiters are never detected, since values often have them.
-var rareDelimiters = []string{"\x01", "\x1f", "^", "~", Whitespace, ":"}
+var rareDelimiters = []string{"\x01", "\x1f", "^", "~", "#", "§", "¦", "::"}
+
+// proseDelimiters are rare delimiters that prose has too.
+var proseDelimiters = []string{Whitespace, ":"}
+
+// RareDelimiterIn returns a delimiter inside a record that detection never chooses; "" if there is none.
+func RareDelimiterIn(record []byte) string {
+	for _, delimiter := range rareDelimiters {
+		if bytes.Index(record, []byte(delimiter)) > 0 {
+			return delimiter
+		}
+	}
+	return ""
+}
 
 // otherDelimiter returns a delimiter that fits the samples about as well as the best trial's; "" if
 // there is none.
@@ -121,6 +134,29 @@ func (d *detector) otherDelimiter(best *trial, trials []*trial) string {
 			return t.Delimiter
 		}
 	}
+	return d.betterDelimiter(best.layouts[0])
+}
+
+// layoutWith returns the layout of the first sample's start with a rare delimiter.
+func (d *detector) layoutWith(delimiter string) *layout {
+	given := d.Given
+	given.Delimiter, given.Quote = delimiter, '"'
+	return newLayout(&given, d.samples[0], min(d.window, windowBytes/8))
+}
+
+// betterDelimiter returns a rare delimiter that fits every line, if the chosen one loses records or gives
+// fewer columns; otherwise "". The chosen one may then be a part of the values.
+func (d *detector) betterDelimiter(chosen *layout) string {
+	for _, delimiter := range rareDelimiters {
+		if bytes.Index(chosen.records[0].text, []byte(delimiter)) <= 0 {
+			continue
+		}
+		l := d.layoutWith(delimiter)
+		fitsAll := l.width > 1 && l.lost() == 0 && len(l.body()) == len(l.records)
+		if fitsAll && len(l.records) > 1 && (chosen.lost() > 0 || l.width > chosen.width) {
+			return delimiter
+		}
+	}
 	return ""
 }
 
@@ -132,20 +168,62 @@ func (d *detector) rareDelimiter(one *trial) string {
 	if len(records) < 2 || whole.usualLook(whole.columnsBelow(records, 1)[0]) != looksText {
 		return ""
 	}
-	for _, delimiter := range rareDelimiters {
-		given := d.Given
-		given.Delimiter, given.Quote = delimiter, '"'
-		l := newLayout(&given, d.samples[0], min(d.window, windowBytes/8))
+	for _, delimiter := range slices.Concat(rareDelimiters, proseDelimiters) {
+		if delimiter != Whitespace && bytes.Index(records[0].text, []byte(delimiter)) == 0 { // as in #ff0000 or ~/notes
+			continue
+		}
+		l := d.layoutWith(delimiter)
 		if l.width < 2 || len(l.body()) < 2 || 10*l.lost() > len(l.records) {
 			continue
 		}
 		typed := slices.ContainsFunc(l.columnsBelow(l.body(), l.width), func(values []string) bool { return l.usualLook(values) != looksText })
 		aligned := slices.ContainsFunc(l.body(), func(r shape) bool { return strings.Contains(strings.TrimSpace(asString(r.text)), "  ") })
-		if typed || delimiter == Whitespace && aligned || delimiter != Whitespace && delimiter != ":" {
+		if typed || delimiter == Whitespace && aligned || !slices.Contains(proseDelimiters, delimiter) {
 			return delimiter
 		}
 	}
 	return ""
+}
+
+// otherSkip returns the number of lines above a table that begins further down than the best trial's; 0 if there
+// is none. Such a preamble is not skipped, because it is longer than its table, or looks like a table itself.
+func (d *detector) otherSkip(best *trial, trials []*trial) int {
+	chosen := best.layouts[0]
+	if d.HasSkip || len(chosen.records) == 0 {
+		return 0
+	}
+	for _, t := range trials {
+		if l := t.layouts[0]; t == best || chosen.width == 1 || best.lost > 0 {
+			if at := l.laterTable(chosen); at > 0 {
+				return bytes.Count(l.text[:at], []byte{l.Newline()})
+			}
+		}
+	}
+	return 0
+}
+
+// laterTable returns the place of a table that ends the sample, and begins below the chosen one; 0 if there is
+// none. It needs two of three signs: a blank line above it, an evident header, and more columns than the chosen one.
+func (l *layout) laterTable(chosen *layout) int {
+	from := len(l.records) - 1 // of the last records that have one width
+	for from > 0 && l.records[from-1].fields == l.records[from].fields && !l.records[from-1].flawed {
+		from--
+	}
+	top := chosen.records[chosen.first]
+	for i := max(from, 1); i < min(len(l.records)-1, longestPreamble); i++ {
+		r := l.records[i]
+		at := r.end - len(r.text)
+		afterBlank, isWider := at > l.records[i-1].end, i == from && r.fields > chosen.width
+		if at < top.end || r.fields < 2 || !afterBlank && !isWider || bytes.Equal(r.text, top.text) {
+			continue
+		}
+		names, _ := l.Fields(r.text)
+		hasNumber := slices.ContainsFunc(names, func(name string) bool { return l.lookOf(name) == looksNumber })
+		if afterBlank && isWider && !isProse(names) || !hasNumber && l.hasEvidentHeader(l.records[i:]) {
+			return at
+		}
+	}
+	return 0
 }
 
 // nullWords has the words that programs write for a missing value, in lower case.

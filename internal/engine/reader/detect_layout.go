@@ -138,8 +138,12 @@ func (l *layout) beginsTable(records []shape, length, width int) bool {
 		return false
 	}
 	header, evident := l.compareFirst(records)
-	prose := slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, " ") }) // as in Smith, John
-	return evident || header && !prose && width == 1 && rows == len(records)-1 && rows >= length
+	return evident || header && !isProse(names) && width == 1 && rows == len(records)-1 && rows >= length
+}
+
+// isProse reports whether a space follows a delimiter, as in Smith, John.
+func isProse(fields []string) bool {
+	return slices.ContainsFunc(fields, func(field string) bool { return strings.HasPrefix(field, " ") })
 }
 
 // widthOf returns the number of columns: the header's, or else that of most records.

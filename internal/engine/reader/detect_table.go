@@ -26,6 +26,8 @@ type Table struct {
 	HeaderInDoubt bool
 	// OtherDelimiter fits the samples about as well as Delimiter. It is empty if none does.
 	OtherDelimiter string
+	// OtherSkip is the number of lines above a later place where the table may begin; 0 if there is none.
+	OtherSkip int
 
 	leader  *layout
 	typed   map[int][]string // the leader's first values in its columns that aren't text
@@ -133,6 +135,9 @@ func (t *Table) Columns() []Column {
 		*c = Column{Name: name, Key: name, Guessed: true, Empty: !g.seen, Doubt: g.doubt()}
 		c.Type, c.TimeFormat = g.result()
 		order.apply(g, c)
+		if c.Type == "DOUBLE" && c.Doubt.Has == "" {
+			c.Doubt = g.decimals.doubtByName(name)
+		}
 		if list := strings.Join(g.decimals.texts, " "); c.Type == "DOUBLE" && g.decimals.mayBeVersions() && len(list) <= room {
 			c.Versions, room = list, room-len(list)
 		}

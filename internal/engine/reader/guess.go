@@ -222,6 +222,8 @@ func (g *guess) doubtAboutDouble() Doubt {
 		return Doubt{both(twins), "VARCHAR"}
 	case g.decimals.mayBeVersions() && g.decimals.tenth() != nil:
 		return Doubt{both(g.decimals.tenth()), "VARCHAR"}
+	case g.decimals.mayBeVersions() && g.decimals.series() != nil:
+		return Doubt{both(g.decimals.series()), "VARCHAR"}
 	case !g.fraction && !isSpecialFloat([]byte(g.name)):
 		return Doubt{g.name + " among integers", "VARCHAR"}
 	}

@@ -158,6 +158,44 @@ func (d *decimals) tenth() []string {
 	return nil
 }
 
+// mostMinor is the highest number after the point in a series of versions. Prices and measurements spread further.
+const mostMinor = 39
+
+// series returns a text such as 3.10, and one beside it that suggests versions: the next one, 3.11, or one with
+// fewer places, such as 2.7. It returns nil if there are none.
+func (d *decimals) series() []string {
+	minorOf := func(text string) string { return text[strings.IndexByte(text, '.')+1:] }
+	isHigh := func(text string) bool { n, err := strconv.Atoi(minorOf(text)); return err != nil || n > mostMinor }
+	if slices.ContainsFunc(d.texts, isHigh) {
+		return nil
+	}
+	for _, text := range d.texts {
+		suggests := func(other string) bool { return other == text[:len(text)-1]+"1" || len(minorOf(other)) == 1 }
+		if !losesZero(text) {
+			continue
+		}
+		if i := slices.IndexFunc(d.texts, suggests); i >= 0 {
+			return []string{text, d.texts[i]}
+		}
+	}
+	return nil
+}
+
+// losesZero reports whether a DOUBLE prints a decimal without its last zero.
+func losesZero(text string) bool {
+	return strings.HasSuffix(text, "0") && !strings.HasSuffix(text, ".0")
+}
+
+// doubtByName returns a doubt if the name of a DOUBLE column says that it has versions, and one would change.
+func (d *decimals) doubtByName(column string) Doubt {
+	name := strings.ToLower(column)
+	isNamed := name == "ver" || name == "release" || strings.HasSuffix(name, "version") && !strings.HasSuffix(name, "conversion")
+	if i := slices.IndexFunc(d.texts, losesZero); isNamed && i >= 0 {
+		return Doubt{"versions such as " + d.texts[i], "VARCHAR"}
+	}
+	return Doubt{}
+}
+
 // versions finds the twins of Column.Versions among later values.
 type versions struct {
 	written map[string]string // by the text without its last zeros

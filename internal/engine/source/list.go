@@ -26,7 +26,7 @@ import (
 // List returns the fragments of a source, in the order of its entries. The files of a folder,
 // with all folders below, or of a pattern are sorted by name, folder by folder. An existing path
 // is no pattern. Folders and patterns omit names that begin with a dot or an underscore, unless
-// the pattern's part begins with the same character. They add each file once, but a file is read
+// they name a partition, or the pattern's part begins with the same character. They add each file once, but a file is read
 // as often as its own path is given. Links are followed, unless they form a loop or lead out of
 // the data roots. A folder with an unfinished commit is an error that matches ErrUnfinished.
 //
@@ -279,11 +279,12 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	case failed == nil && info.Mode().IsRegular():
 		return []string{path}, true, nil
 	case failed == nil && info.IsDir():
-		none, err = "the folder holds no files (hidden ones don't count)", w.match(path, nil, nil)
+		none, err = "the folder holds no files (hidden ones count only with --hidden)", w.match(path, nil, nil)
 	case failed == nil:
 		err = Problemf("%s: is neither a file nor a folder", path)
 	case hasMeta(entry) && (missing(failed) || isOutside(failed)):
-		none, err = "no file matches"+pathHint(entry), w.pattern(entry, place)
+		err = w.pattern(entry, place)
+		none = "no file matches" + pathHint(entry) + hiddenHint(w.skipped)
 	case isOutside(failed):
 		err = outside(place, failed)
 	case !missing(failed):
@@ -337,6 +338,16 @@ func pathHint(entry string) string {
 	switch {
 	case strings.HasPrefix(entry, "~/"):
 		return ` (~ is not expanded: write the full path, or "$HOME/…" in a shell)`
+	}
+	return ""
+}
+
+// hiddenHint adds advice for a pattern without a match, if hidden names were skipped.
+func hiddenHint(skipped map[string]bool) string {
+	for _, isHidden := range skipped {
+		if isHidden {
+			return " (hidden names match only with --hidden)"
+		}
 	}
 	return ""
 }

@@ -86,8 +86,13 @@ func (l *listing) find(ctx context.Context) error {
 	if l.entry.IsWeb() || key != "" && !strings.HasSuffix(key, "/") {
 		switch o, err := l.bucket.Stat(ctx, key); {
 		case err == nil:
-			l.isFile, o.Key = true, key
-			return l.add(o)
+			o.Key = key
+			if isFolder, err := l.standsForFolder(ctx, o); err != nil {
+				return err
+			} else if !isFolder {
+				l.isFile = true
+				return l.add(o)
+			}
 		case l.entry.IsWeb() && strings.Contains(location.WithoutQuery(l.entry.String()), "*"):
 			return fmt.Errorf("%w (a web server can't be listed, so name each file)", err)
 		case l.entry.IsWeb(), failsAllKeys(err):
@@ -96,17 +101,45 @@ func (l *listing) find(ctx context.Context) error {
 			denied = err
 		}
 	}
-	none, err := "no such object, and no folder with files (hidden ones don't count)", l.list(ctx, folderPattern(key))
+	none, err := "no such object, and no folder with files (hidden ones count only with --hidden)", l.list(ctx, folderPattern(key))
 	if len(l.files) > 0 || !hasMeta(key) {
 		l.met.addWithParents(l.entry.WithKey(strings.TrimRight(key, "/")))
 	} else if !failsAllKeys(err) {
 		none, denied, err = "no object matches (* stays in one folder, and **/* also matches in subfolders)", nil, l.listPattern(ctx, key)
+		none += hiddenHint(l.skipped)
 	}
 	if len(l.files) == 0 && !failsAllKeys(err) {
 		return cmp.Or[error](denied, err, &Problem{fmt.Errorf("%s: %s", l.entry, none), NoMatch})
 	}
 	slices.SortFunc(l.files, func(a, b *workpb.Fragment) int { return byFolder(a.Path, b.Path) })
+	l.dropMarkers()
 	return err
+}
+
+// standsForFolder reports whether an object is empty, and has objects below its key. Some tools mark a folder
+// in this way. A folder that may not be listed is no proof.
+func (l *listing) standsForFolder(ctx context.Context, o bucket.Object) (bool, error) {
+	if o.Size > 0 || l.entry.IsWeb() {
+		return false, nil
+	}
+	for _, err := range l.bucket.List(ctx, o.Key+"/", "", true) {
+		if failsAllKeys(err) {
+			return false, err
+		}
+		return err == nil, nil
+	}
+	return false, nil
+}
+
+// dropMarkers removes the empty objects that stand for folders. The files of a folder are sorted right after it.
+func (l *listing) dropMarkers() {
+	kept := l.files[:0]
+	for i, f := range l.files {
+		if f.GetSizeBytes() > 0 || i+1 == len(l.files) || !strings.HasPrefix(l.files[i+1].GetPath(), f.GetPath()+"/") {
+			kept = append(kept, f)
+		}
+	}
+	l.files = kept
 }
 
 // failsAllKeys reports whether a request about another key would have failed, too.

@@ -86,7 +86,7 @@ func TestKeysMatchAsFilesDo(t *testing.T) {
 	}
 	var keys []string
 	for range 60 {
-		key := filepath.Join(pathOf(random.IntN(4), "a", "a-b", "b", "_h", "[a]"), pathOf(1, "a.csv", "b c.csv", ".x.csv", "_SUCCESS", "ü+%20.txt", "*.txt"))
+		key := filepath.Join(pathOf(random.IntN(4), "a", "a-b", "b", "_h", "_y=1", "[a]"), pathOf(1, "a.csv", "b c.csv", ".x.csv", "_SUCCESS", "ü+%20.txt", "*.txt"))
 		path := filepath.Join(folder, key)
 		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, nil, 0o600)); err != nil {
 			t.Fatal(err)
@@ -129,7 +129,7 @@ func TestListingTakesFewPages(t *testing.T) {
 		{"large/[3]/*", "large/", 1500, 5},
 		{"small/*/x.csv", "small/", 6000, 7},
 		{"small/59*", "small/59", 111, 2},
-		{"small/7/x.csv", "nothing", 1, 0},
+		{"small/7/x.csv", "nothing", 1, 1},
 	} {
 		b := bucketOf(keys...)
 		b.listable = c.listable
@@ -139,11 +139,24 @@ func TestListingTakesFewPages(t *testing.T) {
 	}
 }
 
+func TestEmptyObjectsMayStandForFolders(t *testing.T) {
+	b := bucketOf("e", "e-1", "e/a.csv", "e/sub", "e/sub.csv", "e/sub/b.csv", "p/_y=1/a.csv", "p/_millrace-a=1/a.csv", "h/_a.csv")
+	const all = "[e/a.csv e/sub/b.csv e/sub.csv]"
+	for entry, want := range map[string]string{
+		"e": all, "e/": all, "e/*": all, "e/**": all, "e/sub": "[e/sub/b.csv]", "e-1": "[e-1]", "e/s?b": "[e/sub/b.csv]",
+		"p": "[p/_y=1/a.csv]", "p/*/*.csv": "[p/_y=1/a.csv]", "h": "--hidden", "h/*.csv": "--hidden",
+	} {
+		if got, err := b.find(t.Context(), entry); !strings.Contains(fmt.Sprint(got, err), want) {
+			t.Errorf("%s: got %v, %v, want %s", entry, got, err, want)
+		}
+	}
+}
+
 func TestLakesOfObjectsAreRefused(t *testing.T) {
-	b := bucketOf("d/_delta_log/0.json", "d/y=1/a.parquet", "d/part-0.parquet", "i/metadata/v1.metadata.json", "i/data/y=1/a.parquet",
+	b := bucketOf("d/_delta_log/0.json", "d/y=1/a.parquet", "d/part-0.parquet", "i/metadata/v1.metadata.json", "i/data/y=1/a.parquet", "i/data/a.avro",
 		"p/metadata/notes.txt", "p/data/a.parquet", "t.parquet/_delta_log/0.json", "t.parquet/a.parquet")
 	for entry, want := range map[string]string{
-		"d": "Delta", "d/y=1": "Delta", "d/part-*": "Delta", "**/*.parquet": "Delta", "i": "Iceberg", "i/data/*/*.parquet": "Iceberg",
+		"d": "Delta", "d/y=1": "Delta", "d/part-*": "Delta", "**/*.parquet": "Delta", "i": "Iceberg", "i/data/*/*.parquet": "Iceberg", "i/data/*.avro": "Iceberg",
 		"d/part-0.parquet": "<nil>", "d/_delta_log": "<nil>", "p/data": "<nil>", "t.parquet": "write delta_scan(",
 	} {
 		if _, err := b.find(t.Context(), entry); !strings.Contains(fmt.Sprint(err), want) {

@@ -42,7 +42,10 @@ func (t *trail) holds(info os.FileInfo) bool {
 	return t != nil && (os.SameFile(t.info, info) || t.up.holds(info))
 }
 
-func hidden(name string) bool { return strings.HasPrefix(name, ".") || strings.HasPrefix(name, "_") }
+// hidden reports whether folders and patterns leave a name out. As in Spark, a partition such as _year=2025 is read.
+func hidden(name string) bool {
+	return strings.HasPrefix(name, ".") || strings.HasPrefix(name, "_") && (!isPartition(name) || isOurs(name))
+}
 
 // isOurs reports whether a hidden name is one that Millrace writes beside its results.
 func isOurs(name string) bool {

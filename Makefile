@@ -71,8 +71,9 @@ tables: ## Test Delta and Iceberg tables with Spark as a reader, a killed stream
 		LONG_TESTS=1 go test ./internal/tests/tables -kafka -every-table -parallel 2 -timeout 0
 	LONG_TESTS=1 go test ./internal/engine/lake/delta -histories=30 -timeout 0
 
-inputs: ## Test sources at full size: a split of 5 GB.
+inputs: ## Test sources at full size: a split of 5 GB, and archives on an ssh host.
 	SPLIT_TESTS=full scripts/python check tests/test_splits.py -k memory -rP
+	LONG_TESTS=1 go test ./internal/tests/tables -run ArchivesOverSSH -archives-over-ssh
 
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
 	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./cmd/millrace

@@ -210,6 +210,8 @@ const (
 	Format_FORMAT_DELTA Format = 7
 	// An Apache Iceberg table.
 	Format_FORMAT_ICEBERG Format = 8
+	// Tar files in which neighbours with one stem are a record, with a column for each extension.
+	Format_FORMAT_WEBDATASET Format = 9
 	// An Apache Avro object container file. Only for input.
 	Format_FORMAT_AVRO Format = 10
 )
@@ -226,6 +228,7 @@ var (
 		6:  "FORMAT_FILES",
 		7:  "FORMAT_DELTA",
 		8:  "FORMAT_ICEBERG",
+		9:  "FORMAT_WEBDATASET",
 		10: "FORMAT_AVRO",
 	}
 	Format_value = map[string]int32{
@@ -238,6 +241,7 @@ var (
 		"FORMAT_FILES":       6,
 		"FORMAT_DELTA":       7,
 		"FORMAT_ICEBERG":     8,
+		"FORMAT_WEBDATASET":  9,
 		"FORMAT_AVRO":        10,
 	}
 )
@@ -3408,7 +3412,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\aResults\x12\x17\n" +
 	"\x13RESULTS_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rRESULTS_FINAL\x10\x01\x12\x13\n" +
-	"\x0fRESULTS_CHANGES\x10\x02*\xc2\x01\n" +
+	"\x0fRESULTS_CHANGES\x10\x02*\xd9\x01\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fFORMAT_LINES\x10\x01\x12\x0e\n" +
@@ -3419,7 +3423,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\fFORMAT_ARROW\x10\x05\x12\x10\n" +
 	"\fFORMAT_FILES\x10\x06\x12\x10\n" +
 	"\fFORMAT_DELTA\x10\a\x12\x12\n" +
-	"\x0eFORMAT_ICEBERG\x10\b\x12\x0f\n" +
+	"\x0eFORMAT_ICEBERG\x10\b\x12\x15\n" +
+	"\x11FORMAT_WEBDATASET\x10\t\x12\x0f\n" +
 	"\vFORMAT_AVRO\x10\n" +
 	"*\x97\x01\n" +
 	"\vCompression\x12\x1b\n" +

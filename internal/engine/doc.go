@@ -30,6 +30,8 @@
 //   - Which format has a file? peek in source/sniff.go, FormatOfText in source/content.go.
 //   - Which code reads and writes a format? formatCodecs in format/codec.go.
 //   - Which files are refused? foreignFormats in source/foreign.go, lakeFormats in source/lake.go.
+//   - Which members of an archive does a path name? listEntry in source/archive_list.go. How is one read? fill in
+//     source/member.go.
 //   - Is a source a Delta or Iceberg table, and which snapshot is read? FindLake in source/lake_find.go, open in
 //     planner/lakes.go.
 //   - Which files of such a table does a job read? skipLakeFiles in planner/lakes_skip.go, MayMatch in lake/skip.go,

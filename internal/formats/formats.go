@@ -83,6 +83,7 @@ var rows = []*Row{
 		Magic: "ARROW1", Begins: isArrowStream, PartExtension: ".arrows",
 		Types: Stored, ReadsCompressed: true, Piped: true, Metadata: true,
 	},
+	{ID: pb.Format_FORMAT_WEBDATASET, Title: "WebDataset", PartExtension: ".tar", Types: Stored, ReadsCompressed: true},
 	{ID: pb.Format_FORMAT_DELTA, Title: "a Delta table", Functions: []string{"delta_scan"}, Types: Stored},
 	{ID: pb.Format_FORMAT_ICEBERG, Title: "an Iceberg table", Functions: []string{"iceberg_scan"}, Types: Stored},
 	{ID: pb.Format_FORMAT_FILES, Title: "whole files", Types: Fixed, InputOnly: true},

@@ -74,7 +74,7 @@ func filesIn(ctx context.Context, src *pb.Source, zone string) []*workpb.Fragmen
 			return []*workpb.Fragment{{Path: fmt.Sprint(s.ID, " ", s.Version)}}
 		}
 	}
-	files, _ := source.List(ctx, src, source.Options{Uncommitted: true})
+	files, _ := source.List(ctx, src, source.Options{Uncommitted: true, KeepPacked: true})
 	return files
 }
 

@@ -159,7 +159,7 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 		return nil, err
 	}
 	u := newUploadList(workDir)
-	listing := source.Options{Note: r.notice}
+	listing := source.Options{Note: r.notice, KeepPacked: true}
 	if local := withoutURLs(spec.GetSource()); len(local.GetFiles()) > 0 {
 		inputs, err := source.List(ctx, local, listing)
 		if err = cmp.Or(lakeProblem(ctx, local, inputs), err); err != nil {

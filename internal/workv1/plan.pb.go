@@ -1563,7 +1563,10 @@ type Fragment struct {
 	Lake *LakeFile `protobuf:"bytes,500,opt,name=lake,proto3" json:"lake,omitempty"`
 	// Set if the fragment is the PostgreSQL table that its source names. It then has no path and one position,
 	// and its size is an estimate.
-	Postgres      *PostgresRead `protobuf:"bytes,530,opt,name=postgres,proto3" json:"postgres,omitempty"`
+	Postgres *PostgresRead `protobuf:"bytes,530,opt,name=postgres,proto3" json:"postgres,omitempty"`
+	// Set for a file in an archive. Its path is the archive's, a slash, and the member's name. Its size
+	// counts unpacked bytes, and its time and version are the archive's.
+	Member        *Member `protobuf:"bytes,540,opt,name=member,proto3" json:"member,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1724,6 +1727,104 @@ func (x *Fragment) GetPostgres() *PostgresRead {
 	return nil
 }
 
+func (x *Fragment) GetMember() *Member {
+	if x != nil {
+		return x.Member
+	}
+	return nil
+}
+
+// Member says where an archive stores a file.
+type Member struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The archive's path, name, size, time and version, and the compression of a tar file.
+	Archive *Fragment `protobuf:"bytes,1,opt,name=archive,proto3" json:"archive,omitempty"`
+	// Where the content begins in a decompressed tar file, or the member's header in a zip file.
+	Offset int64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	// Set in a zip file: the checksum of the content.
+	Crc32 *uint32 `protobuf:"fixed32,3,opt,name=crc32,proto3,oneof" json:"crc32,omitempty"`
+	// The size of the content after deflate; 0 if it is stored as it is.
+	DeflatedBytes int64 `protobuf:"varint,4,opt,name=deflated_bytes,json=deflatedBytes,proto3" json:"deflated_bytes,omitempty"`
+	// In a compressed tar file: the first of the decompressed bytes that hold all listed members.
+	ListedFrom int64 `protobuf:"varint,5,opt,name=listed_from,json=listedFrom,proto3" json:"listed_from,omitempty"`
+	// The end of those bytes.
+	ListedTo      int64 `protobuf:"varint,6,opt,name=listed_to,json=listedTo,proto3" json:"listed_to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Member) Reset() {
+	*x = Member{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Member) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Member) ProtoMessage() {}
+
+func (x *Member) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Member.ProtoReflect.Descriptor instead.
+func (*Member) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Member) GetArchive() *Fragment {
+	if x != nil {
+		return x.Archive
+	}
+	return nil
+}
+
+func (x *Member) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *Member) GetCrc32() uint32 {
+	if x != nil && x.Crc32 != nil {
+		return *x.Crc32
+	}
+	return 0
+}
+
+func (x *Member) GetDeflatedBytes() int64 {
+	if x != nil {
+		return x.DeflatedBytes
+	}
+	return 0
+}
+
+func (x *Member) GetListedFrom() int64 {
+	if x != nil {
+		return x.ListedFrom
+	}
+	return 0
+}
+
+func (x *Member) GetListedTo() int64 {
+	if x != nil {
+		return x.ListedTo
+	}
+	return 0
+}
+
 // PostgresRead says which part of a PostgreSQL table a job needs.
 type PostgresRead struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1737,7 +1838,7 @@ type PostgresRead struct {
 
 func (x *PostgresRead) Reset() {
 	*x = PostgresRead{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1749,7 +1850,7 @@ func (x *PostgresRead) String() string {
 func (*PostgresRead) ProtoMessage() {}
 
 func (x *PostgresRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1762,7 +1863,7 @@ func (x *PostgresRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostgresRead.ProtoReflect.Descriptor instead.
 func (*PostgresRead) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PostgresRead) GetSelection() *Selection {
@@ -1801,7 +1902,7 @@ type Cursor struct {
 
 func (x *Cursor) Reset() {
 	*x = Cursor{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1813,7 +1914,7 @@ func (x *Cursor) String() string {
 func (*Cursor) ProtoMessage() {}
 
 func (x *Cursor) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1826,7 +1927,7 @@ func (x *Cursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cursor.ProtoReflect.Descriptor instead.
 func (*Cursor) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Cursor) GetColumn() string {
@@ -1884,7 +1985,7 @@ type LakeSchema struct {
 
 func (x *LakeSchema) Reset() {
 	*x = LakeSchema{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1896,7 +1997,7 @@ func (x *LakeSchema) String() string {
 func (*LakeSchema) ProtoMessage() {}
 
 func (x *LakeSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1909,7 +2010,7 @@ func (x *LakeSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeSchema.ProtoReflect.Descriptor instead.
 func (*LakeSchema) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LakeSchema) GetTableId() string {
@@ -1947,7 +2048,7 @@ type LakeField struct {
 
 func (x *LakeField) Reset() {
 	*x = LakeField{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1959,7 +2060,7 @@ func (x *LakeField) String() string {
 func (*LakeField) ProtoMessage() {}
 
 func (x *LakeField) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1972,7 +2073,7 @@ func (x *LakeField) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeField.ProtoReflect.Descriptor instead.
 func (*LakeField) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LakeField) GetName() string {
@@ -2032,7 +2133,7 @@ type LakeFile struct {
 
 func (x *LakeFile) Reset() {
 	*x = LakeFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2044,7 +2145,7 @@ func (x *LakeFile) String() string {
 func (*LakeFile) ProtoMessage() {}
 
 func (x *LakeFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2057,7 +2158,7 @@ func (x *LakeFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeFile.ProtoReflect.Descriptor instead.
 func (*LakeFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LakeFile) GetRows() int64 {
@@ -2094,7 +2195,7 @@ type LakeValue struct {
 
 func (x *LakeValue) Reset() {
 	*x = LakeValue{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2207,7 @@ func (x *LakeValue) String() string {
 func (*LakeValue) ProtoMessage() {}
 
 func (x *LakeValue) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2220,7 @@ func (x *LakeValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeValue.ProtoReflect.Descriptor instead.
 func (*LakeValue) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LakeValue) GetColumn() uint32 {
@@ -2159,7 +2260,7 @@ type LakeDeletes struct {
 
 func (x *LakeDeletes) Reset() {
 	*x = LakeDeletes{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2171,7 +2272,7 @@ func (x *LakeDeletes) String() string {
 func (*LakeDeletes) ProtoMessage() {}
 
 func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2184,7 +2285,7 @@ func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LakeDeletes.ProtoReflect.Descriptor instead.
 func (*LakeDeletes) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LakeDeletes) GetKind() int32 {
@@ -2257,7 +2358,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2269,7 +2370,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2282,7 +2383,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Partition) GetTopic() string {
@@ -2388,7 +2489,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2400,7 +2501,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2413,7 +2514,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *StagePlan) GetName() string {
@@ -2578,7 +2679,7 @@ type ListedTable struct {
 
 func (x *ListedTable) Reset() {
 	*x = ListedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2590,7 +2691,7 @@ func (x *ListedTable) String() string {
 func (*ListedTable) ProtoMessage() {}
 
 func (x *ListedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2603,7 +2704,7 @@ func (x *ListedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedTable.ProtoReflect.Descriptor instead.
 func (*ListedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListedTable) GetTable() *Table {
@@ -2652,7 +2753,7 @@ type Calls struct {
 
 func (x *Calls) Reset() {
 	*x = Calls{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2664,7 +2765,7 @@ func (x *Calls) String() string {
 func (*Calls) ProtoMessage() {}
 
 func (x *Calls) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2677,7 +2778,7 @@ func (x *Calls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Calls.ProtoReflect.Descriptor instead.
 func (*Calls) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Calls) GetStep() uint32 {
@@ -2744,7 +2845,7 @@ type Runs struct {
 
 func (x *Runs) Reset() {
 	*x = Runs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +2857,7 @@ func (x *Runs) String() string {
 func (*Runs) ProtoMessage() {}
 
 func (x *Runs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +2870,7 @@ func (x *Runs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Runs.ProtoReflect.Descriptor instead.
 func (*Runs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Runs) GetOfItems() bool {
@@ -2808,7 +2909,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2820,7 +2921,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2833,7 +2934,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -2878,7 +2979,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2890,7 +2991,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2903,7 +3004,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -2967,7 +3068,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2979,7 +3080,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2992,7 +3093,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -3082,7 +3183,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3094,7 +3195,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3107,7 +3208,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -3399,7 +3500,7 @@ type GroupStep struct {
 
 func (x *GroupStep) Reset() {
 	*x = GroupStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3411,7 +3512,7 @@ func (x *GroupStep) String() string {
 func (*GroupStep) ProtoMessage() {}
 
 func (x *GroupStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3424,7 +3525,7 @@ func (x *GroupStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStep.ProtoReflect.Descriptor instead.
 func (*GroupStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 // BlankStep replaces the values of some columns by NULL, because no later query uses them.
@@ -3440,7 +3541,7 @@ type BlankStep struct {
 
 func (x *BlankStep) Reset() {
 	*x = BlankStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3452,7 +3553,7 @@ func (x *BlankStep) String() string {
 func (*BlankStep) ProtoMessage() {}
 
 func (x *BlankStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3465,7 +3566,7 @@ func (x *BlankStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlankStep.ProtoReflect.Descriptor instead.
 func (*BlankStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *BlankStep) GetNames() []string {
@@ -3493,7 +3594,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3505,7 +3606,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3518,7 +3619,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -3541,7 +3642,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3553,7 +3654,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3566,7 +3667,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SavedTable) GetName() string {
@@ -3598,7 +3699,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3610,7 +3711,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3623,7 +3724,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -3668,7 +3769,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3680,7 +3781,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3693,7 +3794,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -3763,7 +3864,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3775,7 +3876,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3788,7 +3889,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -3879,7 +3980,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3891,7 +3992,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3904,7 +4005,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -4011,7 +4112,7 @@ type TimeProbe struct {
 
 func (x *TimeProbe) Reset() {
 	*x = TimeProbe{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4023,7 +4124,7 @@ func (x *TimeProbe) String() string {
 func (*TimeProbe) ProtoMessage() {}
 
 func (x *TimeProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4036,7 +4137,7 @@ func (x *TimeProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeProbe.ProtoReflect.Descriptor instead.
 func (*TimeProbe) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TimeProbe) GetAfter() uint32 {
@@ -4065,7 +4166,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4077,7 +4178,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4090,7 +4191,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -4117,7 +4218,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4129,7 +4230,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4142,7 +4243,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Window) GetStart() string {
@@ -4185,7 +4286,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4197,7 +4298,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4210,7 +4311,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -4242,7 +4343,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4254,7 +4355,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4267,7 +4368,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -4327,7 +4428,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4339,7 +4440,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4352,7 +4453,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -4429,7 +4530,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4441,7 +4542,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4454,7 +4555,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -4629,7 +4730,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4641,7 +4742,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4654,7 +4755,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -4700,7 +4801,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4712,7 +4813,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4725,7 +4826,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -4764,7 +4865,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4776,7 +4877,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4789,7 +4890,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -4853,7 +4954,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4865,7 +4966,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4878,7 +4979,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -4994,7 +5095,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5006,7 +5107,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5019,7 +5120,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Selection) GetTable() string {
@@ -5062,7 +5163,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5074,7 +5175,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5087,7 +5188,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Condition) GetOperator() string {
@@ -5139,7 +5240,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5151,7 +5252,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5164,7 +5265,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Table) GetName() string {
@@ -5240,7 +5341,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5252,7 +5353,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5265,7 +5366,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -5358,7 +5459,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5370,7 +5471,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5383,7 +5484,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -5425,7 +5526,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5437,7 +5538,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5450,7 +5551,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -5517,7 +5618,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5529,7 +5630,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5542,7 +5643,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -5587,7 +5688,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5599,7 +5700,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5612,7 +5713,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -5673,7 +5774,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5685,7 +5786,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[52]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5698,7 +5799,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{52}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -5734,7 +5835,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5746,7 +5847,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[53]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5759,7 +5860,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{53}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -5794,7 +5895,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5806,7 +5907,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[54]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5819,7 +5920,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{54}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -5897,7 +5998,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5909,7 +6010,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[55]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5922,7 +6023,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{55}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -6055,7 +6156,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aSection\x12\x12\n" +
 	"\x04head\x18\x01 \x01(\x03R\x04head\x12\x18\n" +
 	"\askipped\x18\x02 \x01(\x03R\askipped\x12\x12\n" +
-	"\x04ends\x18\x03 \x01(\x06R\x04ends\"\x8d\x05\n" +
+	"\x04ends\x18\x03 \x01(\x06R\x04ends\"\xc0\x05\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -6076,7 +6177,17 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\asection\x18\x82\x01 \x01(\v2\x19.millrace.work.v1.SectionR\asection\x12\x18\n" +
 	"\aassumed\x182 \x01(\bR\aassumed\x12/\n" +
 	"\x04lake\x18\xf4\x03 \x01(\v2\x1a.millrace.work.v1.LakeFileR\x04lake\x12;\n" +
-	"\bpostgres\x18\x92\x04 \x01(\v2\x1e.millrace.work.v1.PostgresReadR\bpostgres\"{\n" +
+	"\bpostgres\x18\x92\x04 \x01(\v2\x1e.millrace.work.v1.PostgresReadR\bpostgres\x121\n" +
+	"\x06member\x18\x9c\x04 \x01(\v2\x18.millrace.work.v1.MemberR\x06member\"\xe0\x01\n" +
+	"\x06Member\x124\n" +
+	"\aarchive\x18\x01 \x01(\v2\x1a.millrace.work.v1.FragmentR\aarchive\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x19\n" +
+	"\x05crc32\x18\x03 \x01(\aH\x00R\x05crc32\x88\x01\x01\x12%\n" +
+	"\x0edeflated_bytes\x18\x04 \x01(\x03R\rdeflatedBytes\x12\x1f\n" +
+	"\vlisted_from\x18\x05 \x01(\x03R\n" +
+	"listedFrom\x12\x1b\n" +
+	"\tlisted_to\x18\x06 \x01(\x03R\blistedToB\b\n" +
+	"\x06_crc32\"{\n" +
 	"\fPostgresRead\x129\n" +
 	"\tselection\x18\x01 \x01(\v2\x1b.millrace.work.v1.SelectionR\tselection\x120\n" +
 	"\x06cursor\x18\x02 \x01(\v2\x18.millrace.work.v1.CursorR\x06cursor\"\x9a\x01\n" +
@@ -6514,7 +6625,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -6534,197 +6645,200 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*Form)(nil),                      // 15: millrace.work.v1.Form
 	(*Section)(nil),                   // 16: millrace.work.v1.Section
 	(*Fragment)(nil),                  // 17: millrace.work.v1.Fragment
-	(*PostgresRead)(nil),              // 18: millrace.work.v1.PostgresRead
-	(*Cursor)(nil),                    // 19: millrace.work.v1.Cursor
-	(*LakeSchema)(nil),                // 20: millrace.work.v1.LakeSchema
-	(*LakeField)(nil),                 // 21: millrace.work.v1.LakeField
-	(*LakeFile)(nil),                  // 22: millrace.work.v1.LakeFile
-	(*LakeValue)(nil),                 // 23: millrace.work.v1.LakeValue
-	(*LakeDeletes)(nil),               // 24: millrace.work.v1.LakeDeletes
-	(*Partition)(nil),                 // 25: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 26: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 27: millrace.work.v1.ListedTable
-	(*Calls)(nil),                     // 28: millrace.work.v1.Calls
-	(*Runs)(nil),                      // 29: millrace.work.v1.Runs
-	(*Scan)(nil),                      // 30: millrace.work.v1.Scan
-	(*Read)(nil),                      // 31: millrace.work.v1.Read
-	(*Cut)(nil),                       // 32: millrace.work.v1.Cut
-	(*Step)(nil),                      // 33: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 34: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 35: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 36: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 37: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 38: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 39: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 40: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 41: millrace.work.v1.StreamStep
-	(*TimeProbe)(nil),                 // 42: millrace.work.v1.TimeProbe
-	(*Distinct)(nil),                  // 43: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 44: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 45: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 46: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 47: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 48: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 49: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 50: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 51: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 52: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 53: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 54: millrace.work.v1.Condition
-	(*Table)(nil),                     // 55: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 56: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 57: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 58: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 59: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 60: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 61: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 62: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 63: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 64: millrace.work.v1.ExistingFiles
-	nil,                               // 65: millrace.work.v1.Form.PartsEntry
-	nil,                               // 66: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 67: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 68: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 69: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 70: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 71: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 72: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 73: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 74: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 75: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 76: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 77: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 78: millrace.v1.ParquetOptions
+	(*Member)(nil),                    // 18: millrace.work.v1.Member
+	(*PostgresRead)(nil),              // 19: millrace.work.v1.PostgresRead
+	(*Cursor)(nil),                    // 20: millrace.work.v1.Cursor
+	(*LakeSchema)(nil),                // 21: millrace.work.v1.LakeSchema
+	(*LakeField)(nil),                 // 22: millrace.work.v1.LakeField
+	(*LakeFile)(nil),                  // 23: millrace.work.v1.LakeFile
+	(*LakeValue)(nil),                 // 24: millrace.work.v1.LakeValue
+	(*LakeDeletes)(nil),               // 25: millrace.work.v1.LakeDeletes
+	(*Partition)(nil),                 // 26: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 27: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 28: millrace.work.v1.ListedTable
+	(*Calls)(nil),                     // 29: millrace.work.v1.Calls
+	(*Runs)(nil),                      // 30: millrace.work.v1.Runs
+	(*Scan)(nil),                      // 31: millrace.work.v1.Scan
+	(*Read)(nil),                      // 32: millrace.work.v1.Read
+	(*Cut)(nil),                       // 33: millrace.work.v1.Cut
+	(*Step)(nil),                      // 34: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 35: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 36: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 37: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 38: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 39: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 40: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 41: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 42: millrace.work.v1.StreamStep
+	(*TimeProbe)(nil),                 // 43: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 44: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 45: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 46: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 47: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 48: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 49: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 50: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 51: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 52: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 53: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 54: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 55: millrace.work.v1.Condition
+	(*Table)(nil),                     // 56: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 57: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 58: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 59: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 60: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 61: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 62: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 63: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 64: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 65: millrace.work.v1.ExistingFiles
+	nil,                               // 66: millrace.work.v1.Form.PartsEntry
+	nil,                               // 67: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 68: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 69: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 70: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 71: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 72: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 73: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 74: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 75: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 76: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 77: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 78: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 79: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	17,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	26,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	70,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	71,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	27,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	71,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	72,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	14,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	14,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	70,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	72,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	48,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	71,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	73,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	49,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	13,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	73,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
-	20,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
+	74,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	21,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
 	12,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	55,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	30,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	26,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	56,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	31,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	27,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	13,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	25,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	26,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
 	11,  // 18: millrace.work.v1.Plan.snapshots:type_name -> millrace.work.v1.LakeSnapshot
-	63,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	64,  // 19: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	10,  // 20: millrace.work.v1.Plan.output_table:type_name -> millrace.work.v1.OutputTable
-	21,  // 21: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
-	70,  // 22: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
+	22,  // 21: millrace.work.v1.OutputTable.columns:type_name -> millrace.work.v1.LakeField
+	71,  // 22: millrace.work.v1.LakeSnapshot.format:type_name -> millrace.v1.Format
 	0,   // 23: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	15,  // 24: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	65,  // 25: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	66,  // 25: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
 	0,   // 26: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	74,  // 27: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	25,  // 28: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	75,  // 27: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	26,  // 28: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
 	16,  // 29: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	22,  // 30: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
-	18,  // 31: millrace.work.v1.Fragment.postgres:type_name -> millrace.work.v1.PostgresRead
-	53,  // 32: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
-	19,  // 33: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
-	21,  // 34: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
-	21,  // 35: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
-	23,  // 36: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
-	24,  // 37: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
-	33,  // 38: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,   // 39: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	32,  // 40: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	33,  // 41: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,   // 42: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	70,  // 43: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	27,  // 44: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	31,  // 45: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	30,  // 46: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	28,  // 47: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	29,  // 48: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
-	55,  // 49: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	55,  // 50: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 51: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 52: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	52,  // 53: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	56,  // 54: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	57,  // 55: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	63,  // 56: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	58,  // 57: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	45,  // 58: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	41,  // 59: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	59,  // 60: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	61,  // 61: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	62,  // 62: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	39,  // 63: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	40,  // 64: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	36,  // 65: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	34,  // 66: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	35,  // 67: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	37,  // 68: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	55,  // 69: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	38,  // 70: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	51,  // 71: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	66,  // 72: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	33,  // 73: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	33,  // 74: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	33,  // 75: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	33,  // 76: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	14,  // 77: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	44,  // 78: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	67,  // 79: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	43,  // 80: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	14,  // 81: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	42,  // 82: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	33,  // 83: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	33,  // 84: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 85: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 86: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	21,  // 87: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
-	46,  // 88: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	50,  // 89: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	49,  // 90: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	49,  // 91: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	68,  // 92: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	50,  // 93: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	69,  // 94: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	51,  // 95: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	14,  // 96: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	14,  // 97: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	55,  // 98: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	53,  // 99: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	54,  // 100: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	54,  // 101: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	14,  // 102: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	75,  // 103: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 104: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	14,  // 105: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 106: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	76,  // 107: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 108: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	77,  // 109: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	14,  // 110: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	60,  // 111: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	70,  // 112: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	70,  // 113: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	14,  // 114: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	14,  // 115: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	70,  // 116: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	78,  // 117: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	64,  // 118: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	14,  // 119: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	14,  // 120: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	15,  // 121: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	51,  // 122: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	123, // [123:123] is the sub-list for method output_type
-	123, // [123:123] is the sub-list for method input_type
-	123, // [123:123] is the sub-list for extension type_name
-	123, // [123:123] is the sub-list for extension extendee
-	0,   // [0:123] is the sub-list for field type_name
+	23,  // 30: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
+	19,  // 31: millrace.work.v1.Fragment.postgres:type_name -> millrace.work.v1.PostgresRead
+	18,  // 32: millrace.work.v1.Fragment.member:type_name -> millrace.work.v1.Member
+	17,  // 33: millrace.work.v1.Member.archive:type_name -> millrace.work.v1.Fragment
+	54,  // 34: millrace.work.v1.PostgresRead.selection:type_name -> millrace.work.v1.Selection
+	20,  // 35: millrace.work.v1.PostgresRead.cursor:type_name -> millrace.work.v1.Cursor
+	22,  // 36: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
+	22,  // 37: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
+	24,  // 38: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
+	25,  // 39: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
+	34,  // 40: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,   // 41: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	33,  // 42: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	34,  // 43: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,   // 44: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	71,  // 45: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	28,  // 46: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	32,  // 47: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	31,  // 48: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	29,  // 49: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	30,  // 50: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
+	56,  // 51: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	56,  // 52: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,   // 53: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 54: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	53,  // 55: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	57,  // 56: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	58,  // 57: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	64,  // 58: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	59,  // 59: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	46,  // 60: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	42,  // 61: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	60,  // 62: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	62,  // 63: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	63,  // 64: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	40,  // 65: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	41,  // 66: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	37,  // 67: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	35,  // 68: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	36,  // 69: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	38,  // 70: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	56,  // 71: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	39,  // 72: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	52,  // 73: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	67,  // 74: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	34,  // 75: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	34,  // 76: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	34,  // 77: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	34,  // 78: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	14,  // 79: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	45,  // 80: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	68,  // 81: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	44,  // 82: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	14,  // 83: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	43,  // 84: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	34,  // 85: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	34,  // 86: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 87: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 88: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	22,  // 89: millrace.work.v1.OutputFile.columns:type_name -> millrace.work.v1.LakeField
+	47,  // 90: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	51,  // 91: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	50,  // 92: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	50,  // 93: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	69,  // 94: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	51,  // 95: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	70,  // 96: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	52,  // 97: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	14,  // 98: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	14,  // 99: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	56,  // 100: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	54,  // 101: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	55,  // 102: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	55,  // 103: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	14,  // 104: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	76,  // 105: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 106: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	14,  // 107: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 108: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	77,  // 109: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 110: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	78,  // 111: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	14,  // 112: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	61,  // 113: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	71,  // 114: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	71,  // 115: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	14,  // 116: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	14,  // 117: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	71,  // 118: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	79,  // 119: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	65,  // 120: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	14,  // 121: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	14,  // 122: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	15,  // 123: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	52,  // 124: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	125, // [125:125] is the sub-list for method output_type
+	125, // [125:125] is the sub-list for method input_type
+	125, // [125:125] is the sub-list for extension type_name
+	125, // [125:125] is the sub-list for extension extendee
+	0,   // [0:125] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -6734,9 +6848,10 @@ func file_millrace_work_v1_plan_proto_init() {
 	}
 	file_millrace_work_v1_plan_proto_msgTypes[2].OneofWrappers = []any{}
 	file_millrace_work_v1_plan_proto_msgTypes[5].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[14].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[17].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[24].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[9].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[15].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[18].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[25].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -6753,14 +6868,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Group)(nil),
 		(*Step_Blank)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[32].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[33].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   61,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

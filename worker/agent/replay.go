@@ -140,7 +140,7 @@ func (a *Agent) isUnchanged(ctx context.Context, f *workpb.Fragment) bool {
 }
 
 func isUploaded(job *workpb.JobContext, f *workpb.Fragment) bool {
-	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() && u.GetPath() == f.GetPath() })
+	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() && u.GetPath() == source.Stored(f).GetPath() })
 }
 
 // headOf returns the CSV header for a file with only the letter's record. A record at the start of its
@@ -165,7 +165,7 @@ func (a *Agent) substitute(ctx context.Context, job *workpb.JobContext, lease *w
 		Table: table != nil, TableName: table.GetName(),
 	})
 	f.SizeBytes, f.Extent, f.Records, f.Compression, f.Whole = size, size, -1, pb.Compression_COMPRESSION_NONE, false
-	f.Numbered, f.Assumed, f.Section = false, false, nil
+	f.Numbered, f.Assumed, f.Section, f.Member = false, false, nil, nil
 	lease.Splits = []*workpb.Split{{To: size, Source: f}}
 	if csv := plan.GetCsv(); csv != nil {
 		csv.Skip = nil

@@ -214,6 +214,7 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files, ForHosts: a.config.Hosts > 0,
 		Resumable: a.config.Resumable, Begin: a.beginning, Store: a.store, OwnFolders: a.config.OwnFolders,
 		EarlierStream: stream.Earlier, IsAsync: a.isAsync, DryRun: a.config.Console.isDryRun(),
+		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes,
 	}
 	if deps.DryRun {
 		deps.DryRunOf = a.config.Console.DryRunOf

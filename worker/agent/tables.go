@@ -78,7 +78,10 @@ func (w *withTables) load(ctx context.Context, a *processor.Attempt) (tables []p
 
 // options returns the options for reading a table's files. The caller must close Options.Uploads.
 func (w *withTables) options(ctx context.Context, t *workpb.Table) source.Options {
-	return source.Options{Roots: w.agent.config.Roots, Uploads: w.agent.runner.Uploads.Of(ctx, w.job).Table(t), MaxCopyBytes: w.agent.runner.MaxCopyBytes}
+	return source.Options{
+		Roots: w.agent.config.Roots, Uploads: w.agent.runner.Uploads.Of(ctx, w.job).Table(t),
+		TempDir: w.agent.temp.Path(), MaxCopyBytes: w.agent.runner.MaxCopyBytes,
+	}
 }
 
 // snapshotOf returns the bytes that snapshot has written for a table of a stream.

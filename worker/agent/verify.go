@@ -23,7 +23,7 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	}
 	uploaded := len(a.runner.Uploads.Of(ctx, job).Inputs()) > 0
 	for _, split := range lease.GetSplits() {
-		if uploaded && !source.IsObject(split.GetSource()) { // its path is looked up among the uploads, and never opened
+		if uploaded && !source.IsObject(source.Stored(split.GetSource())) { // its path is looked up among the uploads, and never opened
 			continue
 		}
 		if err := planner.VerifyFragment(ctx, split.GetSource(), scope, "the job's source", planner.Deps{Roots: a.config.Roots, Network: a.config.Network}); err != nil {

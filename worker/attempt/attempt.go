@@ -482,7 +482,8 @@ func (r *Runner) memory(job *workpb.JobContext) int64 {
 func (r *Runner) reader(job *workpb.JobContext, files *uploads.Files) *source.Reader {
 	src, plan := protocol.Scanned(job)
 	return source.NewReader(src, plan, source.Options{
-		Roots: r.Roots, Network: r.Network, Uploads: files, Starts: &r.starts, Spool: &r.spool, MaxCopyBytes: r.MaxCopyBytes, Job: job.GetJob(), Shift: r.Shift,
+		Roots: r.Roots, Network: r.Network, Uploads: files, Starts: &r.starts, Spool: &r.spool, MaxCopyBytes: r.MaxCopyBytes,
+		TempDir: r.Temp.Path(), Job: job.GetJob(), Shift: r.Shift,
 	})
 }
 

@@ -41,6 +41,8 @@ var formatCodecs = map[pb.Format]Codec{
 	pb.Format_FORMAT_JSON:    {NewEncoder: encodeJSON},
 	pb.Format_FORMAT_PARQUET: {NewEncoder: encodeParquet},
 	pb.Format_FORMAT_ARROW:   {NewEncoder: encodeArrow, Read: readArrowContent, HasBlocks: isArrowFile, OpenBlocks: openArrowBlocks},
+
+	pb.Format_FORMAT_WEBDATASET: {NewEncoder: encodeShard}, // package source reads it
 }
 
 // CodecOf returns a format's codec; an empty one if it has none.

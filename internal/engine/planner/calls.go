@@ -127,6 +127,10 @@ func (b *builder) storesResults(step *workpb.Step) bool {
 // hasRate reports whether a step of the current stage has a rate.
 func (b *builder) hasRate() bool { return b.limits().OfBatches(b.current).GetRate() != nil }
 
+// manyShards is how many WebDataset shards keep the slots busy as whole batches. A function then reads them itself,
+// because a copy of their samples may fit no disk.
+const manyShards = 32
+
 // mayStoreInput reports whether a new stage may read the flow.
 func (b *builder) mayStoreInput(how caller) bool {
 	switch {
@@ -139,6 +143,9 @@ func (b *builder) mayStoreInput(how caller) bool {
 	}
 	if how.program || b.next.GetCommandOptions().GetEachLine() {
 		return true
+	}
+	if b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_WEBDATASET && len(b.plan.GetFragments()) >= manyShards {
+		return false
 	}
 	programGetsFiles := b.next.GetCommand() != "" && scansInput(b.current) && !b.isOneBatch()
 	return !programGetsFiles

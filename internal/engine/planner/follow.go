@@ -47,6 +47,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return p.followSchemas(ctx)
 	}
 	of := p.spec.GetSource()
+	if of.GetFormat() == pb.Format_FORMAT_WEBDATASET {
+		return processor.Fatal("a stream can't read WebDataset: to read only new shards, use --incremental in place of --follow")
+	}
 	if err := cmp.Or(checkNewline(of), p.refuseFollowedLake(ctx)); err != nil {
 		return err
 	}

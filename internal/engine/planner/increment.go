@@ -206,6 +206,7 @@ type growingListing struct {
 func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Options) (*growingListing, error) {
 	var brokenLinks, misnamed []string
 	o.Growing, o.BrokenLink = true, func(path string) { brokenLinks = append(brokenLinks, path) }
+	o.NoMembers = "--incremental"
 	files, err := source.ListNames(ctx, src, o)
 	if err != nil {
 		return nil, err

@@ -149,6 +149,8 @@ func (b *builder) impliedFormat() pb.Format {
 		return pb.Format_FORMAT_LINES
 	case formats.Of(f).InputOnly, b.database != nil && files.GetDefaultFormat() == pb.Format_FORMAT_UNSPECIFIED:
 		return pb.Format_FORMAT_PARQUET
+	case f == pb.Format_FORMAT_WEBDATASET: // few results are samples
+		return cmp.Or(files.GetDefaultFormat(), pb.Format_FORMAT_PARQUET)
 	default:
 		return f
 	}

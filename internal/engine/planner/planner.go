@@ -69,6 +69,9 @@ type Deps struct {
 	Store store.Store
 	// Uploads are the files that the job's client has uploaded.
 	Uploads *uploads.Files
+	// TempDir takes unpacked copies of archives, each of at most TempBytes unless that is 0.
+	TempDir   string
+	TempBytes int64
 	// OwnFolders hold this process's store. An incremental job leaves them out of its input.
 	OwnFolders []string
 	// Begin waits for the first records of an input that never ends.
@@ -105,10 +108,13 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 	}
 	p := &planner{
 		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &workpb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
-		source:    source.Options{Roots: deps.Roots, Network: deps.Network, Uploads: deps.Uploads, Threads: deps.Threads},
+		source:    source.Options{Roots: deps.Roots, Network: deps.Network, Uploads: deps.Uploads, Threads: deps.Threads, TempDir: deps.TempDir, MaxCopyBytes: deps.TempBytes},
 		described: map[*workpb.Table]*planner{}, listings: map[*workpb.Table]*workpb.ListedTable{},
 	}
 	p.source.Note, p.lakes = p.addNote, newLakes(p.plan, p.before)
+	if p.spec.GetFollow() != nil {
+		p.source.NoMembers = "--follow"
+	}
 	p.useOutputOf(job)
 	return p
 }
@@ -409,6 +415,9 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	if fragments, err = p.unpackArchives(ctx, fragments); err != nil {
+		return err
+	}
 	if len(p.spec.GetSource().GetLists()) > 0 {
 		p.readLists(fragments)
 		return p.placeOutputs(fragments)
@@ -456,6 +465,9 @@ func (p *planner) placeOutputs(fragments []*workpb.Fragment) error {
 		if p.deps.Uploads.Table(t) == nil {
 			read = append(read, t.GetFiles().GetFragments()...)
 		}
+	}
+	for i, f := range read {
+		read[i] = source.Stored(f)
 	}
 	return p.folder.CheckInputs(read)
 }

@@ -87,6 +87,20 @@ func (p *planner) sourceToSniff() *pb.Source {
 	return p.spec.GetSource()
 }
 
+// unpackArchives returns the members of the listed files if all are archives, and the job reads records from them.
+func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) ([]*workpb.Fragment, error) {
+	src, options := p.sourceToSniff(), p.source
+	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES || src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramOnSource(p.spec)
+	isOther := func(f *workpb.Fragment) bool { return f.GetMember() != nil || !source.IsArchive(f.GetPath()) }
+	if takesArchives || len(files) == 0 || slices.ContainsFunc(files, isOther) {
+		return files, nil
+	}
+	if p.increment != nil {
+		options.NoMembers = "--incremental"
+	}
+	return source.Members(ctx, src, files, "", options)
+}
+
 // detectMedia sets readsMedia, given all listed files. A program gets the bytes of such files as they are.
 func (p *planner) detectMedia(files []*workpb.Fragment) {
 	src := p.spec.GetSource()

@@ -104,7 +104,8 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 		} else if err != nil {
 			return ofTable(t, err)
 		}
-		if options.Uploads == nil && len(jobspec.Stages(p.spec)) > 1 {
+		hasMembers := slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetMember() != nil }) // their readers notice a change
+		if options.Uploads == nil && len(jobspec.Stages(p.spec)) > 1 && !hasMembers {
 			p.listings[t] = listingOf(t, fragments)
 		}
 		t.Files = &workpb.Plan{Fragments: fragments, Encoding: t.GetSource().GetEncoding()}
@@ -178,9 +179,11 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	files := &planner{
 		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries, lakes: p.lakes,
 		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes,
-		source: source.Options{Roots: p.deps.Roots, Network: p.deps.Network, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(n *pb.Note) {
-			p.addNote(note.OfTable(n, t.GetName()))
-		}},
+		source: source.Options{
+			Roots: p.deps.Roots, Network: p.deps.Network, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads,
+			NoMembers: p.source.NoMembers, TempDir: p.deps.TempDir, MaxCopyBytes: p.deps.TempBytes,
+			Note: func(n *pb.Note) { p.addNote(note.OfTable(n, t.GetName())) },
+		},
 	}
 	if p.described[t] = files; p.mayHoldBack(t) {
 		files.tableQuery, files.now = p.onlyReaderOf(t), p.clock()

@@ -223,7 +223,7 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 	uploaded := deps.Uploads.Table(t) != nil
 	scope, err := source.ScopeOf(t.GetSource())
 	for _, f := range t.GetFiles().GetFragments() {
-		if uploaded && !source.IsObject(f) { // its path is looked up among the uploads, and never opened
+		if uploaded && !source.IsObject(source.Stored(f)) { // its path is looked up among the uploads, and never opened
 			continue
 		}
 		if err == nil {
@@ -233,9 +233,9 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 	return err
 }
 
-// VerifyFragment checks that a fragment's data file and its delete files are in the scope of its source.
+// VerifyFragment checks that a fragment's data file or archive, and its delete files, are in the scope of its source.
 func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.Scope, sourceName string, deps Deps) error {
-	paths := []string{f.GetPath()}
+	paths := []string{source.Stored(f).GetPath()}
 	for _, d := range f.GetLake().GetDeletes() {
 		paths = append(paths, d.GetPath())
 	}

@@ -139,7 +139,7 @@ type Part struct {
 	File func() (*os.File, error)
 	// Path returns a local path of the file, and fetches the file if necessary; nil if that is Name.
 	Path func() (string, error)
-	// Download copies an object to a new local file; nil unless the part is in a bucket or on a web server.
+	// Download copies an object to a new local file; nil unless the part is in a bucket, on a web server or in an archive.
 	Download func(ctx context.Context, path string) error
 	// Borrow returns a program's path for a copy of the file; nil except on a host of `run --ssh`. The caller
 	// calls release, also after an error.
@@ -174,7 +174,7 @@ type Part struct {
 	Slice func(fromRow, toRow int64) Part
 	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns; none if it can't be read.
 	Floats func() []string
-	// Object opens a Parquet file in a bucket or on a web server; nil for other parts. Package excerpt turns
+	// Object opens a Parquet file in a bucket, on a web server or in an archive; nil for other parts. Package excerpt turns
 	// such a part into parts that have Path and Floats.
 	Object func() (Object, error)
 	// Resolve prepares a file of a Delta or Iceberg table for reading by path; nil for other parts. In its

@@ -30,6 +30,7 @@ const (
 	unpackAdvice  = "unpack it first"
 	recipeAdvice  = "use the recipe for Python in docs/guides/sources.md"
 	excelAdvice   = "save the sheet as CSV first, or " + recipeAdvice + "#excel"
+	membersAdvice = "name its members, as in 'FILE/*.csv'; unpack it first if it is a pipe, lies in another archive, or lacks its extension"
 	programAdvice = "--format files makes the whole file one record, and --command can give it to a program"
 )
 
@@ -57,8 +58,9 @@ var foreignFormats = []foreignFormat{
 	{name: "compressed by lz4", tool: "lz4", extensions: ".lz4", marks: []string{"\x04\x22\x4d\x18"}, advice: "use a pipe, as in lz4 -dc FILE | millrace run … -"},
 	{name: "compressed by Snappy", tool: "snzip", extensions: ".snappy .sz", marks: []string{"\xff\x06\x00\x00sNaPpY"}, advice: unpackAdvice},
 	{name: "compressed by lzop", tool: "lzo", extensions: ".lzo", marks: []string{"\x89LZO\x00"}, advice: unpackAdvice},
-	{name: "a ZIP archive", tool: "zip", extensions: ".zip", marks: []string{"PK\x03\x04", "PK\x05\x06"}, advice: unpackAdvice},
-	{name: "a tar archive", tool: "tar", extensions: ".tar .tgz", marks: []string{"ustar\x00", "ustar  \x00"}, offset: 257, advice: unpackAdvice},
+	{name: "a ZIP archive", tool: "zip", extensions: ".zip", marks: []string{"PK\x03\x04", "PK\x05\x06"}, advice: membersAdvice},
+	{name: "a tar archive", tool: "tar", extensions: ".tar .tgz", marks: []string{"ustar\x00", "ustar  \x00"}, offset: tarMarkOffset,
+		advice: membersAdvice + "; for shards, use --format webdataset"},
 	{name: "a 7z archive", tool: "7z", extensions: ".7z", marks: []string{"7z\xbc\xaf\x27\x1c"}, advice: unpackAdvice},
 	{name: "a RAR archive", tool: "rar", extensions: ".rar", marks: []string{"Rar!\x1a\x07"}, advice: unpackAdvice},
 
@@ -103,7 +105,10 @@ func foreignOf(start []byte) *foreignFormat {
 // foreignProblem says why a file has no records, given the start of its decompressed content. It
 // returns nil if the start shows no such reason.
 func foreignProblem(file *workpb.Fragment, start []byte) error {
-	if f := foreignOf(start); f != nil {
+	if f := foreignOf(start); f != nil && f.advice == programAdvice && file.GetMember() != nil {
+		return Problemf("%s: is %s: --format files '%s/' makes each member a record, and --format webdataset each sample of a tar file",
+			file.GetPath(), f.name, Stored(file).GetName())
+	} else if f != nil {
 		return Problemf("%s: is %s: %s", file.GetPath(), f.name, strings.ReplaceAll(f.advice, "FILE", file.GetName()))
 	}
 	if c := compressionOf(start); c != pb.Compression_COMPRESSION_NONE {

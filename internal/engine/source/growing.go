@@ -1,7 +1,6 @@
 package source
 
 import (
-	"errors"
 	"fmt"
 
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -9,7 +8,7 @@ import (
 
 // unlessAwaited drops the error of an entry without files, if they may still come.
 func (o Options) unlessAwaited(err error) error {
-	if problem, ok := errors.AsType[*Problem](err); ok && problem.Kind == NoMatch && o.Growing {
+	if isNoMatch(err) && o.Growing {
 		return nil
 	}
 	return err

@@ -28,7 +28,8 @@ import (
 // is no pattern. Folders and patterns omit names that begin with a dot or an underscore, unless
 // they name a partition, or the pattern's part begins with the same character. They add each file once, but a file is read
 // as often as its own path is given. Links are followed, unless they form a loop or lead out of
-// the data roots. A folder with an unfinished commit is an error that matches ErrUnfinished.
+// the data roots. A folder with an unfinished commit is an error that matches ErrUnfinished. A path
+// that goes on after a zip or tar file names its members, as if the archive were a folder.
 //
 // The fragments of files have a path, a size and a time, and objects a version; Sniff completes them.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
@@ -70,6 +71,8 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragme
 		return InlineFragment(int64(len(records))), nil
 	case src.GetStdin():
 		return nil, Problemf("-: standard input reaches workers as a file only")
+	case slices.ContainsFunc(src.GetFiles(), mayReachIntoArchive):
+		return listWithMembers(ctx, src, o)
 	case o.uploaded() && !slices.ContainsFunc(src.GetFiles(), location.IsURL):
 		return uploadedFragments(o.Uploads), nil
 	case len(src.GetFiles()) == 0:
@@ -138,13 +141,20 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 	if o.Note != nil {
 		w.noteSkipped(list, func(path string) string { return givenName(path, src.GetFiles()[0], folder) }, o.Note)
 	}
-	if len(list) > jobspec.MaxFragments && !o.Growing {
-		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), jobspec.MaxFragments)
+	if err := o.checkCount(list); err != nil {
+		return nil, err
 	}
 	if i := slices.IndexFunc(list, func(f *workpb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 && !o.Growing {
 		return nil, Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
 	}
 	return list, nil
+}
+
+func (o Options) checkCount(list []*workpb.Fragment) error {
+	if len(list) > jobspec.MaxFragments && !o.Growing {
+		return Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), jobspec.MaxFragments)
+	}
+	return nil
 }
 
 func uploadedFragments(files *uploads.Files) (list []*workpb.Fragment) {
@@ -338,6 +348,8 @@ func pathHint(entry string) string {
 	switch {
 	case strings.HasPrefix(entry, "~/"):
 		return ` (~ is not expanded: write the full path, or "$HOME/…" in a shell)`
+	case strings.Contains(entry, "{0") && strings.Contains(entry, ".."):
+		return " (only a shell expands a range such as {000..099}: leave out the quotes, or write *)"
 	}
 	return ""
 }

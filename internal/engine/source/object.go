@@ -160,6 +160,8 @@ type objectFile struct {
 	// expected is the range that the reader will read in order. Elsewhere, blocks grow while reads follow
 	// each other.
 	expected byteRange
+	// unneeded is how many bytes at the object's end are requested only when they are read.
+	unneeded int64
 
 	lock   sync.Mutex
 	blocks []*block // they don't overlap
@@ -212,7 +214,7 @@ func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 
 // blockAt returns the block that has a byte, and requests it if necessary. The reader needs size bytes now.
 func (f *objectFile) blockAt(at, size int64) *block {
-	end := f.object.Size
+	end := min(max(f.object.Size-f.unneeded, at+size), f.object.Size)
 	for _, b := range f.blocks {
 		switch {
 		case b.has(at):
@@ -243,10 +245,10 @@ func (f *objectFile) slide(at int64, current *block) {
 	if f.expected.has(at) {
 		end = f.expected.to
 	} else if f.expected.size() == 0 && current.size() == mostBlock {
-		end = f.object.Size
+		end = f.object.Size - f.unneeded
 	}
 	for next := current.to; next < min(end, at+aheadBytes) && !isCrowded(); {
-		next = f.blockAt(next, mostBlock).to
+		next = f.blockAt(next, min(mostBlock, max(f.object.Size-f.unneeded-next, 1))).to
 	}
 }
 

@@ -82,6 +82,13 @@ func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.
 
 func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
 	now := proto.CloneOf(f)
+	if archive := Stored(f); archive != f { // in another archive, the member has another place
+		current, err := stat(ctx, archive, in)
+		if err == nil && !proto.Equal(current, archive) {
+			err = Changed(archive)
+		}
+		return now, err
+	}
 	if atOrigin(f, in) {
 		o, err := in.Origin().Stat(ctx, f.GetPath())
 		now.SizeBytes, now.ModifiedUnixNanos = o.Size, o.Modified.UnixNano()
@@ -270,7 +277,7 @@ func (d *decompressor) failed(err error) error {
 		what = "ends too early"
 	}
 	hint := ""
-	if d.offset == 0 {
+	if d.offset == 0 && !IsArchive(d.fragment.GetPath()) {
 		hint = "; if the file is not compressed, rename it or use --input-compression none"
 	}
 	kind := "plain"

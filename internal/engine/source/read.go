@@ -94,12 +94,12 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 	if f.GetUnit() != workpb.Unit_UNIT_RECORDS {
 		p.Check = func() error { return check(f, r.options) }
 		p.Path = func() (string, error) { return r.options.Path(f.GetPath()) }
-		if atOrigin(f, r.options.Roots) {
+		if isMember := f.GetMember() != nil; atOrigin(f, r.options.Roots) && !isMember {
 			p.Borrow = func(ctx context.Context) (string, func(), error) {
 				path, release, err := r.options.Roots.Origin().Borrow(ctx, originFile(f), f.GetName())
 				return path, release, readFailed(ctx, f, err)
 			}
-		} else if r.options.isRemote(f) {
+		} else if r.options.isRemote(f) || isMember {
 			p.Download = func(ctx context.Context, path string) error { return copyFile(ctx, f, r.options, path, 0o600) }
 		} else if !r.options.uploaded() {
 			p.File = func() (*os.File, error) { return r.options.Roots.OpenForProgram(f.GetPath()) }
@@ -136,7 +136,9 @@ func (r *Reader) parquetPart(p processor.Part, s *workpb.Split) processor.Part {
 	p.Slice = func(from, to int64) processor.Part {
 		return r.Parts([]*workpb.Split{{Source: f, From: from, To: to}})[0]
 	}
-	if r.options.isRemote(f) {
+	if f.GetMember() != nil {
+		p.Object = func() (processor.Object, error) { return r.options.memberObject(f), nil }
+	} else if r.options.isRemote(f) {
 		p.Object = func() (processor.Object, error) { return r.options.object(f, r.lake.GetTableId()) }
 	} else {
 		p.Floats = fromFooter(r, f, format.ParquetFloats)

@@ -84,6 +84,8 @@ func (r *Reader) rows(ctx context.Context, in File, s *workpb.Split, yield func(
 		return r.lakeRows(ctx, in, s, yield)
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		return parquetRows(ctx, in, s, yield)
+	case r.input.Format == pb.Format_FORMAT_WEBDATASET:
+		return r.shardRows(ctx, in, s.GetSource(), yield)
 	case s.GetSource().GetUnit() == workpb.Unit_UNIT_ROWS:
 		return blockRows(r.input.Format, in, s, yield)
 	}

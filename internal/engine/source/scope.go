@@ -23,12 +23,29 @@ type Scope struct {
 
 	withHidden bool // as in walker
 
+	archives *Scope // of the archives that entries reach into; may be nil
+
 	source *pb.Source
 	lake   atomic.Pointer[string] // the folder of the source's table; nil before AddLake
 }
 
 // ScopeOf returns the scope of a source.
 func ScopeOf(src *pb.Source) (*Scope, error) {
+	archives := &pb.Source{Folder: src.GetFolder(), Hidden: src.GetHidden()}
+	for _, entry := range src.GetFiles() {
+		for _, way := range archivesIn(entry) {
+			archives.Files = append(archives.Files, way.archives)
+		}
+	}
+	s, err := scopeOutside(src)
+	if err == nil && len(archives.Files) > 0 {
+		s.archives, err = scopeOutside(archives)
+	}
+	return s, err
+}
+
+// scopeOutside is ScopeOf without the archives that entries reach into.
+func scopeOutside(src *pb.Source) (*Scope, error) {
 	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}, withHidden: src.GetHidden(), source: src}
 	for _, entry := range src.GetFiles() {
 		if location.IsURL(entry) {
@@ -91,6 +108,9 @@ func (s *Scope) Contains(path string) bool {
 	if folder := s.lake.Load(); folder != nil {
 		found, err := lake.Within(*folder, path)
 		return err == nil && found == path
+	}
+	if s.archives != nil && IsArchive(path) && s.archives.Contains(path) {
+		return true
 	}
 	if l := location.Of(path); l.Scheme != "" {
 		return s.paths[path] || slices.ContainsFunc(s.keys[l.WithKey("")], func(p keyPattern) bool {

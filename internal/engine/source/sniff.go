@@ -53,8 +53,11 @@ const longPeekSize = 256 << 10
 // The first bytes show a binary format. For text, the extension gives the format, or else
 // FormatOfText does.
 func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
-	if src.GetFormat() == pb.Format_FORMAT_FILES {
+	switch src.GetFormat() {
+	case pb.Format_FORMAT_FILES:
 		return sniffFiles(ctx, fragments, o)
+	case pb.Format_FORMAT_WEBDATASET:
+		return sniffShards(ctx, src, fragments, o)
 	}
 	s := &sniffer{ctx: ctx, source: src, fragments: fragments, options: o, traits: make([]traits, len(fragments))}
 	if s.Format = src.GetFormat(); src.GetRecordStart() != "" {
@@ -76,7 +79,8 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		s.Documents, s.FirstLines[i] = s.Documents || t.document, t.first
 	}
 	for _, f := range fragments {
-		f.Whole = f.Whole || f.Compression != pb.Compression_COMPRESSION_NONE || encoded(src) || s.Documents
+		isCompressed := f.Compression != pb.Compression_COMPRESSION_NONE || f.GetMember().GetDeflatedBytes() > 0
+		f.Whole = f.Whole || isCompressed || encoded(src) || s.Documents
 		if formats.Of(s.Format).Binary() { // such a file is also read by its path, and must not grow
 			f.Section = nil
 		}
@@ -236,7 +240,7 @@ func (s *sniffer) settleGuesses() {
 func (s *sniffer) lakeProblem() error {
 	var files []*workpb.Fragment
 	for i, t := range s.traits {
-		if MayBeInLake(t.format) && !s.options.uploaded() {
+		if MayBeInLake(t.format) && !s.options.uploaded() && s.fragments[i].GetMember() == nil {
 			files = append(files, s.fragments[i])
 		}
 	}

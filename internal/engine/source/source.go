@@ -51,6 +51,10 @@ type Options struct {
 	NoWait bool
 	// BrokenLink takes each link without a target. If it is nil, such a link fails List.
 	BrokenLink func(path string)
+	// KeepPacked makes List return the archives that entries reach into, in place of their members.
+	KeepPacked bool
+	// NoMembers is the flag because of which List refuses the members of archives; empty if there is none.
+	NoMembers string
 	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
 	AnyText bool
 	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.
@@ -66,8 +70,10 @@ type Options struct {
 	Job    uint64
 	// Spool keeps the bytes that several batches of this Job read. It may be nil.
 	Spool *Spool
-	// MaxCopyBytes limits a program's copy of a file or a table; no limit if 0.
+	// MaxCopyBytes limits a program's copy of a file or a table, and an unpacked copy; no limit if 0.
 	MaxCopyBytes int64
+	// TempDir is the folder for unpacked copies; the system's if empty.
+	TempDir string
 	// Shift is added to the offsets of records in plain text files. Replay uses it for a file that
 	// holds one record of another file.
 	Shift int64
@@ -128,7 +134,7 @@ func (o Options) Path(path string) (string, error) {
 
 // isRemote reports whether requests read a fragment. Replay uploads a record under its object's URL.
 func (o Options) isRemote(f *workpb.Fragment) bool {
-	return IsObject(f) && !o.Uploads.Has(f.GetPath()) || atOrigin(f, o.Roots)
+	return f.GetMember() == nil && (IsObject(f) && !o.Uploads.Has(f.GetPath()) || atOrigin(f, o.Roots))
 }
 
 // atOrigin reports whether a fragment is a file on the user's machine, and this process a host of `run --ssh`.
@@ -160,6 +166,8 @@ func (o Options) open(ctx context.Context, f *workpb.Fragment) (File, error) {
 // openStored is open, but ignores a section.
 func (o Options) openStored(ctx context.Context, f *workpb.Fragment) (File, error) {
 	switch {
+	case f.GetMember() != nil:
+		return openMember(ctx, f, o)
 	case o.isRemote(f):
 		return openObject(ctx, f, o)
 	case o.uploaded():
@@ -203,7 +211,7 @@ func MaxRecordBytes(src *pb.Source) int64 {
 	if src != nil && src.MaxRecordBytes != nil {
 		return src.GetMaxRecordBytes()
 	}
-	if src.GetFormat() == pb.Format_FORMAT_FILES {
+	if f := src.GetFormat(); f == pb.Format_FORMAT_FILES || f == pb.Format_FORMAT_WEBDATASET {
 		return jobspec.DefaultFileBytes
 	}
 	return jobspec.DefaultRecordBytes
@@ -216,7 +224,7 @@ func (o Options) ForEach(ctx context.Context, fragments []*workpb.Fragment, f fu
 }
 
 func (o Options) withThreadsFor(fragments []*workpb.Fragment) Options {
-	if slices.ContainsFunc(fragments, o.isRemote) {
+	if slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return o.isRemote(Stored(f)) }) {
 		o.Threads = bucket.Requests
 	}
 	return o

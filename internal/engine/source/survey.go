@@ -109,6 +109,10 @@ func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, erro
 			return nil, format.Misfit("%s is partitioned below a subfolder; write to that subfolder", name)
 		}
 	}
+	isOther := func(name string) bool { return !IsArchive(name) }
+	if s.Format == pb.Format_FORMAT_WEBDATASET && len(keys) == 0 && !slices.ContainsFunc(names, isOther) { // samples need no common columns
+		return nil, nil
+	}
 	held, err := s.describeKept(ctx, called, names)
 	if held == nil || err != nil {
 		return nil, err

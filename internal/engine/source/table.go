@@ -55,6 +55,7 @@ func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.
 // relist returns the files that a table has now. A stream calls it for each batch, so it opens no
 // text or Parquet file.
 func relist(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
+	o.NoMembers = "--follow"
 	fragments, err := List(ctx, t.GetSource(), o)
 	if err != nil {
 		return nil, err

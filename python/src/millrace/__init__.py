@@ -50,6 +50,7 @@ __all__ = [
     "read_splits",
     "read_sql",
     "read_text",
+    "read_webdataset",
     "sql",
     "ssh",
     "table",
@@ -73,6 +74,7 @@ read_text = _local.read_text
 read_binary_files = _local.read_binary_files
 read_images = _local.read_images
 read_splits = _local.read_splits
+read_webdataset = _local.read_webdataset
 sql = _local.sql
 TaskPoolStrategy = ActorPoolStrategy
 

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Generator, Sequence
 from typing import IO, TYPE_CHECKING, Any
 
-from . import _advice, _results
+from . import _advice, _results, _webdataset
 from ._aliases import BATCH_FORMATS, also
 from ._frames import need
 from ._pipeline import Pipeline
@@ -135,6 +135,25 @@ class Dataset(Verbs):
     write_files = _writer_of("files")
     write_delta = write_deltalake = _writer_of("delta")
     write_iceberg = _writer_of("iceberg")
+
+    @also(min_rows_per_file=None)
+    def write_webdataset(
+        self, path: str | os.PathLike[str], *, encoder: _webdataset.Coder = True, **options: Any
+    ) -> Run:
+        """Writes a folder of tar files, in which each value is the file `KEY.COLUMN`.
+
+        Args:
+            path: The folder.
+            encoder: Turns arrays into the pictures or `npy` that their columns name, and gives records
+                without `__key__` a random one. None is faster if neither is needed. A function, or a list
+                of them, gets and returns each sample instead.
+            **options: As in `write`.
+        """
+        data = self
+        for step in _webdataset.steps_of(encoder, _webdataset.encoder):
+            data = data.map(step, retries=0)
+        self.run = data.write(path, output_format="webdataset", **options)
+        return self.run
 
     def write_images(
         self, path: str | os.PathLike[str], column: str, file_format: str = "png", **options: Any

@@ -12,6 +12,7 @@ from datetime import date, datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote, urlsplit
 
+from . import _webdataset
 from ._aliases import also
 from ._dataset import Dataset
 from ._frames import sources_of
@@ -248,6 +249,37 @@ class Readers:
         from . import _splits
 
         return _splits.dataset(self._target, splits, read, columns, options)
+
+    @_reader
+    def read_webdataset(
+        self,
+        source: Any,
+        *,
+        decoder: _webdataset.Coder = True,
+        suffixes: Names | None = None,
+        include_paths: bool = False,
+        **options: Any,
+    ) -> Dataset:
+        """Returns the samples of tar files, with the column `__key__` and a column for each extension.
+
+        Args:
+            source: The shards, as in `read`. A name may have a range, as in `train-{000..099}.tar`.
+            decoder: Turns pictures and `npy` into arrays, for which the workers need Pillow and numpy. With
+                None, they stay bytes. A function, or a list of them, gets and returns each sample instead.
+                `txt`, `cls` and `json` are always decoded.
+            suffixes: Keeps only these extensions.
+            include_paths: Adds the column `__url__`, with the shard's path.
+            **options: The job's options.
+        """
+        data = self.read(_webdataset.shards_of(source), format="webdataset", **options)
+        path = {"__url__": "filename"} if include_paths else {}
+        if suffixes:
+            data = data.select("__key__", suffixes, **path)
+        elif path:
+            data = data.sql("SELECT *, filename AS __url__ FROM input")
+        for step in _webdataset.steps_of(decoder, _webdataset.decoder):
+            data = data.map(step, retries=0)
+        return data
 
     @_reader
     def range(self, n: int, **options: Unpack[Options]) -> Dataset:

@@ -85,7 +85,9 @@ func (r *run) openFiles(ctx context.Context, t *table) (err error) {
 	if r.q.uploads != nil {
 		t.uploaded = r.q.uploads(ctx).Table(t.Table)
 	}
-	t.in, t.version, err = source.OpenTable(ctx, t.Table, source.Options{Roots: r.q.engine.opts.Roots, Uploads: t.uploaded})
+	t.in, t.version, err = source.OpenTable(ctx, t.Table, source.Options{
+		Roots: r.q.engine.opts.Roots, Uploads: t.uploaded, TempDir: r.q.engine.opts.TempDir, MaxCopyBytes: r.q.engine.opts.MaxTempBytes,
+	})
 	if t.GetReloads() {
 		t.version = cmp.Or(t.version, "missing") // a table without a version would be dropped
 		t.missing, err = err, nil

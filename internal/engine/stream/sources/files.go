@@ -59,7 +59,7 @@ func (f *Files) list(ctx context.Context) (all []*workpb.Fragment, err error) {
 		of.Files = []string{name}
 		var list []*workpb.Fragment
 		for range listAgain {
-			if list, err = source.List(ctx, of, source.Options{Roots: f.Roots, Uncommitted: true}); !errors.Is(err, fs.ErrNotExist) {
+			if list, err = source.List(ctx, of, source.Options{Roots: f.Roots, Uncommitted: true, NoMembers: "--follow"}); !errors.Is(err, fs.ErrNotExist) {
 				break
 			}
 		}

@@ -1,0 +1,95 @@
+package format
+
+import (
+	"archive/tar"
+	"io"
+	"io/fs"
+	"path"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+)
+
+// SampleKey is the column with the stem that the files of a WebDataset sample share.
+const SampleKey = "__key__"
+
+// shardEncoder writes a WebDataset shard. Each value that is not NULL becomes the member KEY.COLUMN.
+type shardEncoder struct {
+	to   *tar.Writer
+	seen map[string]bool // the first keys
+	text []byte
+}
+
+func encodeShard(w io.Writer, _ *arrow.Schema, _ EncoderOptions) (Encoder, error) {
+	return &shardEncoder{to: tar.NewWriter(w), seen: map[string]bool{}}, nil
+}
+
+// Write writes bytes and text as they are, nested values as JSON, and other values as in CSV.
+func (e *shardEncoder) Write(batch arrow.RecordBatch) error {
+	keys := FieldIndex(batch.Schema(), SampleKey)
+	if keys < 0 && batch.NumRows() > 0 {
+		return processor.Fatal("WebDataset needs the column %s, which names the files of each sample: add it, as in SELECT id AS %[1]s, content AS jpg", SampleKey)
+	}
+	texts, nested := columnsOf(batch, plain), columnsOf(batch, asJSON)
+	for row := range int(batch.NumRows()) {
+		key := ""
+		if !texts[keys].null(row) {
+			key = string(texts[keys].text(nil, row))
+		}
+		if err := e.begin(key); err != nil {
+			return err
+		}
+		members := 0
+		for i, field := range batch.Schema().Fields() {
+			if i == keys || texts[i].null(row) {
+				continue
+			}
+			if blob, ok := batch.Column(i).(interface{ Value(int) []byte }); ok && TypeName(field.Type) == "BLOB" {
+				e.text = append(e.text[:0], blob.Value(row)...)
+			} else if arrow.IsNested(field.Type.ID()) {
+				e.text = nested[i].text(e.text[:0], row)
+			} else {
+				e.text = texts[i].text(e.text[:0], row)
+			}
+			if err := e.add(key, field.Name); err != nil {
+				return err
+			}
+			members++
+		}
+		if members == 0 {
+			return processor.Fatal("the sample %.200q has only NULL, so a shard can't hold it: leave it out, or add a column", key)
+		}
+	}
+	return nil
+}
+
+// begin checks that a reader will find a sample under its key.
+func (e *shardEncoder) begin(key string) error {
+	switch {
+	case !fs.ValidPath(key) || strings.Contains(path.Base(key), ".") || strings.Contains(key, "\x00"):
+		return processor.Fatal("%.200q can't be a %s, which is a relative path without a dot in its last name: change it, as with replace(name, '.', '_')", key, SampleKey)
+	case e.seen[key]:
+		return processor.Fatal("two samples of a shard have the %s %.200q: give each its own", SampleKey, key)
+	case len(e.seen) < jobspec.MaxFragments:
+		e.seen[key] = true
+	}
+	return nil
+}
+
+// add writes e.text as a member.
+func (e *shardEncoder) add(key, extension string) error {
+	if extension == "" || strings.ContainsAny(extension, "/\x00") {
+		return processor.Fatal("the column %.200q can't be a file's extension: rename it with AS", extension)
+	}
+	if err := e.to.WriteHeader(&tar.Header{Name: key + "." + extension, Size: int64(len(e.text)), Mode: 0o644}); err != nil {
+		return err
+	}
+	_, err := e.to.Write(e.text)
+	return err
+}
+
+// Close writes the archive's end.
+func (e *shardEncoder) Close() error { return e.to.Close() }

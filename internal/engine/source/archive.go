@@ -1,0 +1,310 @@
+package source
+
+import (
+	"archive/tar"
+	"archive/zip"
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math"
+	"path"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"golang.org/x/text/encoding/charmap"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// This file reads the tables of contents of zip and tar files.
+
+const (
+	// An archive may unpack to maxUnpackRatio times its size, and always to leastUnpackLimit bytes. Deflate
+	// reaches a ratio of 1,000 for zeros, and logs about 30.
+	maxUnpackRatio, leastUnpackLimit = 500, 256 << 20
+	// maxDirectoryBytes limits a zip file's table of contents, which is held in memory.
+	maxDirectoryBytes  = 256 << 20
+	maxMemberNameBytes = 4096
+	tarBlockBytes      = 512
+	tarMarkOffset      = 257
+)
+
+// IsArchive reports whether a path has the extension of a zip or tar file.
+func IsArchive(name string) bool {
+	name = strings.ToLower(location.WithoutQuery(name))
+	_, plain := jobspec.CompressionOf(name)
+	return path.Ext(plain) == ".tar" || slices.Contains([]string{".zip", ".tgz", ".tbz2", ".txz"}, path.Ext(name))
+}
+
+// archived is an entry of an archive that is no folder.
+type archived struct {
+	name   string // clean and relative
+	size   int64  // unpacked, in bytes
+	place  *workpb.Member
+	isLink bool
+	// refusal completes "The member …" if it can't be read. Only a job that needs the member fails.
+	refusal string
+}
+
+// problem returns an error if the member can't be read.
+func (a archived) problem(archive *workpb.Fragment) error {
+	switch {
+	case a.isLink:
+		a.refusal = "is a link, and links are not followed"
+	case !utf8.ValidString(a.name):
+		a.refusal = "has a name that is not UTF-8 text"
+	case a.refusal == "":
+		return nil
+	}
+	return processor.Fatal("%s: its member %.200q %s: unpack the archive first", archive.GetPath(), a.name, a.refusal)
+}
+
+// memberName cleans a member's name. It refuses a name that leads out of the archive.
+func memberName(archive *workpb.Fragment, name string) (string, error) {
+	switch {
+	case strings.HasPrefix(name, "/") || slices.Contains(strings.Split(name, "/"), ".."):
+		return "", processor.Fatal("%s: the name of its member %.200q leads out of the archive: pack it again with relative names", archive.GetPath(), name)
+	case len(name) > maxMemberNameBytes || strings.Contains(name, "\x00") || path.Clean(name) == ".":
+		return "", brokenArchive(archive, fmt.Errorf("%.200q is no file name", name))
+	}
+	return path.Clean(name), nil
+}
+
+// isMacMetadata reports whether macOS has added a member for the attributes of another.
+func isMacMetadata(name string) bool {
+	return strings.HasPrefix(name, "__MACOSX/") || strings.HasPrefix(path.Base(name), "._") || path.Base(name) == ".DS_Store"
+}
+
+// unpackLimit returns how many bytes an archive may unpack to.
+func unpackLimit(archive *workpb.Fragment) int64 {
+	return max(leastUnpackLimit, maxUnpackRatio*min(archive.GetSizeBytes(), 1<<50))
+}
+
+func tooLarge(archive *workpb.Fragment) error {
+	return processor.Fatal("%s: unpacks to more than %d times its size, like a zip bomb: if you trust it, unpack it first", archive.GetPath(), maxUnpackRatio)
+}
+
+// brokenArchive blames an archive for an error of its decoder. It returns other errors unchanged.
+func brokenArchive(archive *workpb.Fragment, err error) error {
+	isOfSystem := errors.As(err, new(*fs.PathError)) || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
+	switch {
+	case err == nil || isOfSystem || errors.As(err, new(*processor.Failure)):
+		return err
+	case errors.Is(err, io.ErrUnexpectedEOF), err == io.EOF:
+		return processor.Fatal("%s: the archive ends too early: copy or download it again", archive.GetPath())
+	}
+	return processor.Fatal("%s: the archive is damaged or cut off (%v): copy or download it again", archive.GetPath(), err)
+}
+
+// eachMember calls visit for the members of an archive, in their order. It sets the archive's compression.
+func (o Options) eachMember(ctx context.Context, archive *workpb.Fragment, visit func(archived) error) error {
+	if strings.ToLower(location.Ext(archive.GetPath())) == ".zip" {
+		return o.eachInZip(ctx, archive, visit)
+	}
+	t, err := o.openTar(ctx, archive)
+	if err != nil {
+		return err
+	}
+	defer t.Close()
+	archive.Compression = t.content.fragment.GetCompression()
+	for {
+		a, err := t.next()
+		if err == io.EOF {
+			return nil
+		} else if err == nil {
+			err = visit(a)
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// zipDirectory is a zip file, of which package zip may read only the table of contents.
+type zipDirectory struct {
+	File
+	left   int64 // the bytes that may still be read
+	latest int64 // the offset of the latest read, even if it was refused
+}
+
+var errLargeDirectory = fmt.Errorf("its table of contents has more than %d bytes", maxDirectoryBytes)
+
+func (d *zipDirectory) ReadAt(p []byte, at int64) (int, error) {
+	if d.latest, d.left = at, d.left-int64(len(p)); d.left < 0 {
+		return 0, errLargeDirectory
+	}
+	return d.File.ReadAt(p, at)
+}
+
+// headerOffset returns where a member's own header is. Package zip shows that only by reading there. That would cost
+// a request for each member, so the read is refused.
+func (d *zipDirectory) headerOffset(f *zip.File) int64 {
+	d.left = 0
+	_, _ = f.DataOffset()
+	return d.latest
+}
+
+func (o Options) eachInZip(ctx context.Context, archive *workpb.Fragment, visit func(archived) error) error {
+	file, err := openChecked(ctx, archive, o)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	directory := &zipDirectory{File: file, left: maxDirectoryBytes}
+	z, err := zip.NewReader(directory, archive.GetSizeBytes())
+	if err != nil && !errors.Is(err, zip.ErrInsecurePath) {
+		return cmp.Or(verify(file, archive), brokenArchive(archive, err))
+	}
+	for _, f := range z.File {
+		name := strings.ReplaceAll(f.Name, `\`, "/") // as some programs on Windows write it
+		if !utf8.ValidString(name) {                 // the format's default encoding
+			name, _ = charmap.CodePage437.NewDecoder().String(name)
+		}
+		if f.Mode().IsDir() || strings.HasSuffix(name, "/") {
+			continue
+		}
+		a := zipMember(f)
+		a.place.Offset = directory.headerOffset(f)
+		if a.name, err = memberName(archive, name); err != nil {
+			return err
+		}
+		if err := visit(a); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func zipMember(f *zip.File) archived {
+	const encrypted, maxBytes = 1, 1 << 61 // sums of sizes must not overflow
+	a := archived{size: int64(min(f.UncompressedSize64, maxBytes)), place: &workpb.Member{Crc32: new(f.CRC32)}, isLink: f.Mode()&fs.ModeSymlink != 0}
+	switch {
+	case f.Flags&encrypted != 0:
+		a.refusal = "is encrypted"
+	case f.Method == zip.Deflate:
+		a.place.DeflatedBytes = int64(min(f.CompressedSize64, maxBytes))
+	case f.Method != zip.Store:
+		method := map[uint16]string{9: "Deflate64", 12: "bzip2", 14: "LZMA", 93: "zstd", 95: "xz"}[f.Method]
+		a.refusal = "is compressed by " + cmp.Or(method, fmt.Sprint("method ", f.Method)) + ", and only deflate is read"
+	}
+	return a
+}
+
+// tarFile reads the members of a tar file in order. Read returns the content of the current one.
+type tarFile struct {
+	*tar.Reader
+	file    File
+	content *tarContent
+	archive *workpb.Fragment
+	end     int64 // of the current member's content
+}
+
+// tarContent is the decompressed content of a tar file.
+type tarContent struct {
+	*decompressor
+	ctx   context.Context
+	zeros int // how many of the latest bytes are zero
+}
+
+func (c *tarContent) Read(p []byte) (int, error) {
+	n, err := cancellable{c.ctx, c.decompressor}.Read(p)
+	zeros := n - len(bytes.TrimRight(p[:n], "\x00"))
+	if zeros == n {
+		zeros += c.zeros
+	}
+	c.zeros = zeros
+	return n, err
+}
+
+// Seek lets package tar skip the members of a plain file. After an error, that package reads them.
+func (c *tarContent) Seek(offset int64, whence int) (_ int64, err error) {
+	if jobspec.Compresses(c.fragment.GetCompression()) {
+		return 0, errors.ErrUnsupported
+	}
+	c.offset, err = c.raw.Seek(offset, whence)
+	return c.offset, err
+}
+
+// openTar opens a tar file. Its first bytes show its compression.
+func (o Options) openTar(ctx context.Context, archive *workpb.Fragment) (*tarFile, error) {
+	file, err := openChecked(ctx, archive, o)
+	if err != nil {
+		return nil, err
+	}
+	start := make([]byte, tarBlockBytes)
+	n, _ := file.ReadAt(start, 0) // the next read reports an error
+	found := proto.CloneOf(archive)
+	if found.Compression = compressionOf(start[:n]); hasMark(start, tarMarkOffset, "ustar") { // a name may begin like a compression
+		found.Compression = pb.Compression_COMPRESSION_NONE
+	}
+	o.opened = borrowed{file}
+	unpacked, err := openCompressed(ctx, found, o)
+	if err != nil {
+		file.Close()
+		return nil, err
+	}
+	content := &tarContent{decompressor: unpacked, ctx: ctx}
+	return &tarFile{Reader: tar.NewReader(content), file: file, content: content, archive: archive}, nil
+}
+
+// next moves to the next member. After the last, the error is io.EOF.
+func (t *tarFile) next() (a archived, err error) {
+	for {
+		h, err := t.Next()
+		switch {
+		case err == io.EOF:
+			return a, cmp.Or(t.checkEnd(), io.EOF)
+		case errors.Is(err, tar.ErrHeader) && t.content.offset <= tarBlockBytes:
+			return a, processor.Fatal("%s: is no tar file", t.archive.GetPath())
+		case err != nil && !errors.Is(err, tar.ErrInsecurePath):
+			return a, brokenArchive(t.archive, err)
+		}
+		a = archived{place: &workpb.Member{Offset: t.content.offset}, isLink: h.Typeflag == tar.TypeLink || h.Typeflag == tar.TypeSymlink}
+		switch isSparse := h.PAXRecords["GNU.sparse.major"] != "" || h.PAXRecords["GNU.sparse.size"] != ""; {
+		case isSparse || h.Typeflag == tar.TypeGNUSparse: // its stored size is unknown, so the archive's end can't be checked
+			return a, archived{name: h.Name, refusal: "is a sparse file"}.problem(t.archive)
+		case h.Typeflag == tar.TypeReg:
+			a.size = h.Size
+		default:
+			a.refusal = "is neither a file nor a folder"
+		}
+		if t.end = t.content.offset + min(a.size, math.MaxInt64/2); t.end > unpackLimit(t.archive) {
+			return a, tooLarge(t.archive)
+		}
+		if h.Typeflag != tar.TypeDir && h.Typeflag != tar.TypeXGlobalHeader {
+			a.name, err = memberName(t.archive, h.Name)
+			return a, err
+		}
+	}
+}
+
+// checkEnd checks what package tar doesn't: that zeros mark the archive's end, and that nothing else follows. It also
+// makes the decompressor verify its checksum.
+func (t *tarFile) checkEnd() error {
+	rest := make([]byte, 32<<10)
+	for t.content.offset <= unpackLimit(t.archive) {
+		n, err := t.content.Read(rest)
+		switch {
+		case slices.ContainsFunc(rest[:n], func(c byte) bool { return c != 0 }):
+			return processor.Fatal("%s: has data after the archive's end, as if several were joined by cat: give them as separate files", t.archive.GetPath())
+		case err == io.EOF && min(t.content.offset-t.end, int64(t.content.zeros)) >= tarBlockBytes:
+			return nil
+		case err != nil:
+			return brokenArchive(t.archive, err)
+		}
+	}
+	return tooLarge(t.archive)
+}
+
+// Close closes the file.
+func (t *tarFile) Close() error { return errors.Join(t.content.Close(), t.file.Close()) }

@@ -1,0 +1,271 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/bmatcuk/doublestar/v4"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Stored returns the archive of a member, and any other fragment itself.
+func Stored(f *workpb.Fragment) *workpb.Fragment { return cmp.Or(f.GetMember().GetArchive(), f) }
+
+// inArchive is an entry of a source that reaches into archives, as in 2026/*.zip/*.csv.
+type inArchive struct {
+	archives string // a path or a pattern
+	members  string // empty for all
+}
+
+// archivesIn returns the ways in which an entry may reach into archives. A folder may be named like an archive.
+func archivesIn(entry string) (ways []inArchive) {
+	start := len(entry) - len(location.Of(entry).Key)
+	for i := start; i < len(location.WithoutQuery(entry)); i++ {
+		if entry[i] == '/' && IsArchive(entry[:i]) {
+			ways = append(ways, inArchive{entry[:i], strings.TrimLeft(entry[i:], "/")})
+		}
+	}
+	return ways
+}
+
+func mayReachIntoArchive(entry string) bool { return len(archivesIn(entry)) > 0 }
+
+// listWithMembers is listCommitted for a source with entries that may reach into archives.
+func listWithMembers(ctx context.Context, src *pb.Source, o Options) (list []*workpb.Fragment, _ error) {
+	named := map[string]bool{} // as in listFiles
+	one := proto.CloneOf(src)
+	for _, entry := range src.GetFiles() {
+		one.Files = []string{entry}
+		found, err := listEntry(ctx, one, o)
+		if o.unlessAwaited(err) != nil {
+			return nil, err
+		}
+		isFile := len(found) == 1 && found[0].GetName() == location.Clean(entry)
+		for _, f := range found {
+			if again, known := named[f.GetPath()]; !known || again && isFile {
+				list = append(list, f)
+			}
+			named[f.GetPath()] = named[f.GetPath()] || isFile
+		}
+		if err := o.checkCount(list); err != nil {
+			return nil, err
+		}
+	}
+	return list, nil
+}
+
+// listEntry lists the files and the members that a source's only entry names.
+func listEntry(ctx context.Context, one *pb.Source, o Options) ([]*workpb.Fragment, error) {
+	entry := one.GetFiles()[0]
+	list, failed := listOutside(ctx, one, entry, o)
+	quiet := o
+	quiet.Note = nil
+	for _, way := range archivesIn(entry) {
+		last := location.Base(way.archives)
+		isNamed := func(f *workpb.Fragment) bool {
+			return location.Base(f.GetPath()) == last || doublestar.MatchUnvalidated(last, location.Base(f.GetPath()))
+		}
+		isPattern := hasMeta(way.archives)
+		if way.members == "" && (isPattern || len(list) == 1) { // a local listing ignores the final slash
+			list = slices.DeleteFunc(list, isNamed)
+		}
+		if isFolder := len(list) > 0 && !isPattern; isFolder {
+			continue
+		}
+		found, err := listOutside(ctx, one, way.archives, quiet)
+		if err != nil && !isNoMatch(err) && len(list) == 0 {
+			return nil, err
+		}
+		archives := slices.DeleteFunc(found, func(f *workpb.Fragment) bool { return !isNamed(f) })
+		if len(archives) == 0 {
+			continue
+		}
+		if !o.KeepPacked {
+			if archives, err = Members(ctx, one, archives, way.members, o); err != nil {
+				return nil, err
+			}
+		}
+		if list = append(list, archives...); !isPattern || isNoMatch(failed) { // a pattern may also match a folder that fails
+			failed = nil
+		}
+	}
+	return list, failed
+}
+
+func isNoMatch(err error) bool {
+	problem, ok := errors.AsType[*Problem](err)
+	return ok && problem.Kind == NoMatch
+}
+
+// listOutside lists an entry in place of a source's own, and looks into no archive.
+func listOutside(ctx context.Context, src *pb.Source, entry string, o Options) ([]*workpb.Fragment, error) {
+	src = &pb.Source{Folder: src.GetFolder(), Hidden: src.GetHidden(), Format: src.GetFormat(), Files: []string{entry}}
+	if !o.uploaded() || location.IsURL(entry) {
+		return listCommitted(ctx, src, o)
+	}
+	scope, err := scopeOutside(src)
+	if err != nil {
+		return nil, err
+	}
+	seen := map[string]bool{} // several entries may name a file
+	return slices.DeleteFunc(uploadedFragments(o.Uploads), func(f *workpb.Fragment) bool {
+		wasSeen := seen[f.GetPath()]
+		seen[f.GetPath()] = true
+		return wasSeen || !scope.Contains(f.GetPath())
+	}), nil
+}
+
+// Members returns the members of archives that a name, a folder or a pattern names, as List does for files. An
+// empty name stands for all.
+func Members(ctx context.Context, src *pb.Source, archives []*workpb.Fragment, name string, o Options) ([]*workpb.Fragment, error) {
+	if o.NoMembers != "" {
+		return nil, Problemf("%s: %s can't read the members of an archive: unpack it into a folder, and read that", archives[0].GetPath(), o.NoMembers)
+	}
+	if err := o.Measure(ctx, archives); err != nil {
+		return nil, err
+	}
+	all := make([]*memberListing, len(archives))
+	total := new(atomic.Int64)
+	err := o.ForEach(ctx, archives, func(i int) error {
+		all[i] = newMemberListing(archives[i], name, src.GetHidden(), total)
+		if err := o.eachMember(ctx, all[i].archive, all[i].add); err != nil {
+			return err
+		}
+		return all[i].finish()
+	})
+	if err != nil {
+		return nil, err
+	}
+	var list []*workpb.Fragment
+	w := &walker{skipped: map[string]bool{}}
+	for _, l := range all {
+		if list = append(list, l.members...); o.Note != nil {
+			for _, name := range l.skipped {
+				w.skipped[l.archive.GetName()+"/"+name] = true
+			}
+		}
+	}
+	if len(list) == 0 {
+		return nil, Problemf("%s: %s", archives[0].GetName()+"/"+name, all[0].whyEmpty())
+	}
+	if o.Note != nil {
+		w.noteSkipped(nil, func(name string) string { return name }, o.Note)
+	}
+	return list, nil
+}
+
+// memberListing chooses the members of one archive.
+type memberListing struct {
+	archive  *workpb.Fragment
+	name     string
+	patterns []keyPattern
+	total    *atomic.Int64 // of the members of all archives
+
+	members []*workpb.Fragment
+	bytes   int64    // of members
+	skipped []string // hidden names
+	example string   // the first member that the name doesn't match
+	table   string   // a member that tableLog matches
+}
+
+func newMemberListing(archive *workpb.Fragment, name string, withHidden bool, total *atomic.Int64) *memberListing {
+	l := &memberListing{archive: proto.CloneOf(archive), name: name, patterns: []keyPattern{folderPattern(name)}, total: total}
+	if hasMeta(name) && doublestar.ValidatePattern(name) {
+		l.patterns = append(l.patterns, keyPatterns(name)...)
+	}
+	for i := range l.patterns {
+		l.patterns[i].withHidden = withHidden
+	}
+	return l
+}
+
+// matches is keyPattern.match, and notes hidden names.
+func (l *memberListing) matches(name string) bool {
+	skipped := ""
+	for _, p := range l.patterns {
+		matches, hidden := p.match(name)
+		if skipped = cmp.Or(skipped, hidden); matches {
+			return true
+		}
+	}
+	if name != l.name && skipped != "" && len(l.skipped) < jobspec.MaxFragments {
+		l.skipped = append(l.skipped, skipped)
+	}
+	return name == l.name
+}
+
+// tableLog matches the names in the log of a lakeFormat.
+var tableLog = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`(^|/)(_delta_log/|\.hoodie/|metadata/[^/]*\.metadata\.json)`)
+})
+
+func (l *memberListing) add(a archived) error {
+	if l.table == "" && tableLog().MatchString(a.name) {
+		l.table = a.name
+	}
+	if isMacMetadata(a.name) {
+		return nil
+	}
+	if mayHideFiles := a.isLink && (l.matches(a.name+"/") || strings.HasPrefix(l.name, a.name+"/")); !mayHideFiles && !l.matches(a.name) {
+		l.example = cmp.Or(l.example, a.name)
+		return nil
+	}
+	if err := a.problem(l.archive); err != nil {
+		return err
+	}
+	if l.bytes += a.size; l.bytes > unpackLimit(l.archive) {
+		return tooLarge(l.archive)
+	}
+	if l.total.Add(1) > jobspec.MaxFragments {
+		return Problemf("%s: the source holds more than %d files: give them in several jobs", l.archive.GetPath(), jobspec.MaxFragments)
+	}
+	a.place.Archive = l.archive
+	l.members = append(l.members, &workpb.Fragment{
+		Path: location.WithoutQuery(l.archive.GetPath()) + "/" + a.name, Name: l.archive.GetName() + "/" + a.name, Member: a.place,
+		SizeBytes: a.size, ModifiedUnixNanos: l.archive.GetModifiedUnixNanos(), Version: l.archive.GetVersion(),
+		Unit: workpb.Unit_UNIT_BYTES, Extent: max(a.size, 1), Records: -1,
+	})
+	return nil
+}
+
+// finish sorts the members like the files of a folder, and checks them together.
+func (l *memberListing) finish() error {
+	if len(l.members) == 0 {
+		return nil
+	}
+	if first, last := l.members[0], l.members[len(l.members)-1]; jobspec.Compresses(l.archive.GetCompression()) {
+		for _, f := range l.members {
+			f.Member.ListedFrom, f.Member.ListedTo = first.Member.Offset, last.Member.Offset+last.SizeBytes
+		}
+	}
+	slices.SortFunc(l.members, func(a, b *workpb.Fragment) int { return byFolder(a.Path, b.Path) })
+	for i, f := range l.members {
+		switch {
+		case i > 0 && f.GetPath() == l.members[i-1].GetPath():
+			return Problemf("%s: the archive has two members with this name: unpack it, which keeps the later one", f.GetPath())
+		case l.table != "" && MayBeInLake(FormatCalled(f.GetPath())) && f.GetName() != l.archive.GetName()+"/"+l.name:
+			return Problemf("%s: holds the log of a table (%.200q), whose files also have deleted rows: unpack it first", l.archive.GetPath(), l.table)
+		}
+	}
+	return nil
+}
+
+// whyEmpty says why no member was chosen.
+func (l *memberListing) whyEmpty() string {
+	if l.name == "" || l.example == "" {
+		return "the archive holds no files (hidden ones don't count)"
+	}
+	return fmt.Sprintf("no member matches: the archive has names such as %.200q (* stays in one folder, and **/* also matches in subfolders)", l.example)
+}

@@ -1,0 +1,207 @@
+package source
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"io/fs"
+	"sync"
+	"time"
+
+	"github.com/klauspost/compress/flate"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// memberFile is an opened member of an archive. A stored member is a range of the archive, and a deflated one is
+// unpacked while it is read in order. All other reads go to an unpackedCopy.
+type memberFile struct {
+	ctx      context.Context
+	options  Options
+	fragment *workpb.Fragment
+	archive  File
+
+	lock     sync.Mutex
+	stored   *io.SectionReader // the member's bytes in the archive; nil before the first read
+	inflater io.Reader         // nil unless it is at checked
+	checked  int64             // how many of the first bytes are in sum
+	sum      uint32
+	copy     *unpackedCopy // nil before it is needed
+	err      error         // of the first failed read
+}
+
+// openMember opens a member without reading. The context must last until the file is closed.
+func openMember(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
+	if Stored(f).GetMember() != nil { // only a forged plan has this, and only the outer archive's path is verified
+		return nil, processor.Fatal("%s: an archive in an archive can't be read", f.GetPath())
+	}
+	archive, err := openChecked(ctx, Stored(f), o)
+	if err != nil {
+		return nil, err
+	}
+	return &memberFile{ctx: ctx, options: o, fragment: f, archive: archive}, nil
+}
+
+// ReadAt reads unpacked bytes. After a failure, all reads fail.
+func (m *memberFile) ReadAt(p []byte, at int64) (int, error) {
+	m.lock.Lock()
+	defer m.lock.Unlock()
+	if at < 0 {
+		return 0, fs.ErrInvalid
+	}
+	n := int(max(min(int64(len(p)), m.fragment.GetSizeBytes()-at), 0))
+	if n > 0 && m.err == nil {
+		if err := m.fill(p[:n], at); err != nil {
+			m.err = cmp.Or(verify(m.archive, Stored(m.fragment)), brokenArchive(m.fragment, err))
+		}
+	}
+	switch {
+	case m.err != nil:
+		return 0, m.err
+	case n < len(p):
+		return n, io.EOF
+	}
+	return n, nil
+}
+
+// fill reads all of p.
+func (m *memberFile) fill(p []byte, at int64) (err error) {
+	place := m.fragment.GetMember()
+	isInOrder := m.copy == nil && (at == 0 || at == m.checked)
+	if jobspec.Compresses(place.GetArchive().GetCompression()) || place.GetDeflatedBytes() > 0 && !isInOrder {
+		return m.fillFromCopy(p, at)
+	}
+	if m.stored == nil {
+		if err := m.locate(); err != nil {
+			return err
+		}
+	}
+	if at == 0 {
+		m.inflater, m.checked, m.sum = nil, 0, 0
+	}
+	if place.GetDeflatedBytes() == 0 {
+		_, err = io.ReadFull(io.NewSectionReader(m.stored, at, int64(len(p))), p)
+	} else {
+		if m.inflater == nil {
+			m.inflater = flate.NewReader(bufio.NewReaderSize(section(m.stored, m.stored.Size()), int(min(m.stored.Size(), headSize))))
+		}
+		_, err = io.ReadFull(m.inflater, p)
+	}
+	if err != nil || place.Crc32 == nil || at != m.checked {
+		return err
+	}
+	m.checked, m.sum = at+int64(len(p)), crc32.Update(m.sum, crc32.IEEETable, p)
+	if m.checked == m.fragment.GetSizeBytes() && m.sum != place.GetCrc32() {
+		return errors.New("the member has a wrong checksum")
+	}
+	return nil
+}
+
+// locate finds the member's bytes. In a zip file they follow a header, whose length only the header has.
+func (m *memberFile) locate() error {
+	const headerBytes, usualRest = 30, 1 << 10
+	place := m.fragment.GetMember()
+	from, size := place.GetOffset(), cmp.Or(place.GetDeflatedBytes(), m.fragment.GetSizeBytes())
+	if from < 0 || size < 0 {
+		return errors.New("the member has no valid place")
+	}
+	if place.Crc32 != nil {
+		m.fetchUpTo(from + usualRest + size)
+		header := make([]byte, headerBytes)
+		if _, err := io.ReadFull(io.NewSectionReader(m.archive, from, headerBytes), header); err != nil {
+			return err
+		}
+		if string(header[:4]) != "PK\x03\x04" {
+			return errors.New("the member has no header")
+		}
+		nameBytes, extraBytes := binary.LittleEndian.Uint16(header[26:]), binary.LittleEndian.Uint16(header[28:])
+		from += headerBytes + int64(nameBytes) + int64(extraBytes)
+	}
+	m.fetchUpTo(from + size)
+	m.stored = io.NewSectionReader(m.archive, from, size)
+	return nil
+}
+
+// fetchUpTo keeps the requests for a remote archive from reaching into later members.
+func (m *memberFile) fetchUpTo(end int64) {
+	if object, ok := m.archive.(*objectFile); ok {
+		object.lock.Lock()
+		defer object.lock.Unlock()
+		object.unneeded = max(object.object.Size-end, 0)
+	}
+}
+
+func (m *memberFile) fillFromCopy(p []byte, at int64) (err error) {
+	f, place := m.fragment, m.fragment.GetMember()
+	key := copyKey{version: m.options.memberVersion(f), path: f.GetPath(), byteRange: byteRange{0, f.GetSizeBytes()}}
+	if place.GetDeflatedBytes() == 0 { // the members of a tar file share one copy
+		key = copyKey{m.options.memberVersion(Stored(f)), Stored(f).GetPath(), byteRange{place.GetListedFrom(), place.GetListedTo()}}
+		at += place.GetOffset() - key.from
+	}
+	if m.copy == nil {
+		if m.copy, err = takeCopy(m.ctx, key, m.options, m.unpack); err != nil {
+			return err
+		}
+	}
+	_, err = m.copy.file.ReadAt(p, at)
+	return err
+}
+
+// unpack opens the content of which fillFromCopy needs a copy.
+func (m *memberFile) unpack() (io.ReadCloser, error) {
+	if m.fragment.GetMember().GetDeflatedBytes() == 0 {
+		return openCompressed(m.ctx, Stored(m.fragment), m.options)
+	}
+	inOrder := &memberFile{ctx: m.ctx, options: m.options, fragment: m.fragment, archive: m.archive}
+	return io.NopCloser(section(inOrder, m.fragment.GetSizeBytes())), nil
+}
+
+// Stat describes the planned member. It fails if the archive has changed, or a read has failed.
+func (m *memberFile) Stat() (fs.FileInfo, error) {
+	m.lock.Lock()
+	defer m.lock.Unlock()
+	f := m.fragment
+	info := &roots.Info{Path: f.GetPath(), Bytes: f.GetSizeBytes(), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
+	return info, cmp.Or(m.err, verify(m.archive, Stored(f)))
+}
+
+// Close closes the archive.
+func (m *memberFile) Close() error {
+	m.lock.Lock()
+	defer m.lock.Unlock()
+	if m.copy != nil {
+		m.copy.release()
+	}
+	m.copy, m.err = nil, fs.ErrClosed
+	return m.archive.Close()
+}
+
+// memberVersion returns a text that changes with the content of a member or an archive, for the caches of the process.
+// An upload's path and time are only what its client claims, so jobs don't share them.
+func (o Options) memberVersion(f *workpb.Fragment) string {
+	return fmt.Sprint(VersionOf(Stored(f)), " ", Stored(f).GetCompression(), " ", f.GetMember().GetOffset(), " ", o.Uploads.Folder())
+}
+
+// memberObject offers a member to package excerpt, which copies what DuckDB needs of a Parquet file.
+func (o Options) memberObject(f *workpb.Fragment) processor.Object {
+	return processor.Object{
+		URL: f.GetPath(), Version: o.memberVersion(f), Size: f.GetSizeBytes(),
+		Copy: func(ctx context.Context, offset, length int64, to io.Writer) error {
+			file, err := openChecked(ctx, f, o)
+			if err != nil {
+				return err
+			}
+			defer file.Close()
+			_, err = io.CopyN(to, io.NewSectionReader(file, offset, length), length)
+			return cmp.Or(verify(file, f), err)
+		},
+	}
+}

@@ -1,0 +1,151 @@
+package source
+
+import (
+	"context"
+	"io"
+	"os"
+	"runtime"
+	"slices"
+	"sync"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/temp"
+)
+
+// A compressed tar file can only be read from its start. So a process unpacks it once, and all readers of its members
+// share that copy. Otherwise the work would grow with the square of the members.
+
+const (
+	// copyLinger is how long an unused copy is kept.
+	copyLinger = 2 * time.Minute
+	// A new copy displaces the oldest unused ones beyond maxIdleCopies. Beyond maxIdleBytes, one for each core stays.
+	maxIdleCopies, maxIdleBytes = 128, 1 << 30
+)
+
+// copyKey names a range of a file's unpacked bytes.
+type copyKey struct {
+	version, path string
+	byteRange
+}
+
+// unpackedCopy is a temporary file without a name.
+type unpackedCopy struct {
+	key  copyKey
+	turn chan struct{} // holds a value while a reader sets or checks file
+	file *os.File      // nil until the copy is complete
+
+	users  int         // guarded by copies.lock, like expiry
+	expiry *time.Timer // nil while there are users
+}
+
+// copies has the copies of the process.
+var copies = struct {
+	lock  sync.Mutex
+	byKey map[copyKey]*unpackedCopy
+	idle  []*unpackedCopy // without users, the oldest first
+}{byKey: map[copyKey]*unpackedCopy{}}
+
+// takeCopy returns a complete copy, which the caller releases. If there is none, it reads the content that unpack opens.
+func takeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.ReadCloser, error)) (_ *unpackedCopy, err error) {
+	c := useCopy(key)
+	select {
+	case c.turn <- struct{}{}:
+		if c.file == nil {
+			c.file, err = writeCopy(ctx, key, o, unpack)
+		}
+		<-c.turn
+	case <-ctx.Done():
+		err = ctx.Err()
+	}
+	if temp.IsFull(err) {
+		err = processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "%s: the disk has no room for its %d unpacked bytes: %v", key.path, key.size(), err)
+	}
+	if err != nil {
+		c.release()
+		return nil, err
+	}
+	return c, nil
+}
+
+func writeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.ReadCloser, error)) (*os.File, error) {
+	if o.MaxCopyBytes > 0 && key.size() > o.MaxCopyBytes {
+		return nil, processor.Unable("%s: needs an unpacked copy of %d bytes, and the limit is %d: raise the workers' --temp-bytes", key.path, key.size(), o.MaxCopyBytes)
+	}
+	content, err := unpack()
+	if err != nil {
+		return nil, err
+	}
+	defer content.Close()
+	file, err := os.CreateTemp(o.TempDir, "unpacked-")
+	if err != nil {
+		return nil, err
+	}
+	_ = os.Remove(file.Name()) // the folder is removed later anyway
+	if _, err = io.CopyN(io.Discard, cancellable{ctx, content}, key.from); err == nil {
+		_, err = io.CopyN(file, cancellable{ctx, content}, key.size())
+	}
+	if err != nil {
+		file.Close()
+		return nil, err
+	}
+	return file, nil
+}
+
+// useCopy adds a user to a copy, which may still be incomplete.
+func useCopy(key copyKey) *unpackedCopy {
+	copies.lock.Lock()
+	defer copies.lock.Unlock()
+	c := copies.byKey[key]
+	if c == nil {
+		dropOldCopies()
+		c = &unpackedCopy{key: key, turn: make(chan struct{}, 1)}
+		copies.byKey[key] = c
+	}
+	c.wake()
+	c.users++
+	return c
+}
+
+func dropOldCopies() {
+	var bytes int64
+	for i, c := range slices.Backward(copies.idle) {
+		newer := len(copies.idle) - 1 - i
+		if bytes += c.key.size(); newer >= maxIdleCopies || bytes > maxIdleBytes && newer >= runtime.GOMAXPROCS(0) {
+			c.drop() // it moves only the copies that the loop has passed
+		}
+	}
+}
+
+// wake ends a copy's idle time. The caller holds copies.lock, as for drop.
+func (c *unpackedCopy) wake() {
+	if c.expiry != nil {
+		c.expiry.Stop()
+		c.expiry, copies.idle = nil, slices.DeleteFunc(copies.idle, func(other *unpackedCopy) bool { return other == c })
+	}
+}
+
+// drop removes an idle copy.
+func (c *unpackedCopy) drop() {
+	c.wake()
+	delete(copies.byKey, c.key)
+	c.file.Close()
+}
+
+func (c *unpackedCopy) release() {
+	copies.lock.Lock()
+	defer copies.lock.Unlock()
+	if c.users--; c.users > 0 {
+		return
+	}
+	var expiry *time.Timer
+	expiry = time.AfterFunc(copyLinger, func() {
+		copies.lock.Lock()
+		defer copies.lock.Unlock()
+		if c.expiry == expiry {
+			c.drop()
+		}
+	})
+	c.expiry, copies.idle = expiry, append(copies.idle, c)
+}

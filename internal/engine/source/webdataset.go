@@ -1,0 +1,246 @@
+package source
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"path"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// In the format webdataset, each tar file is a shard, and is read from its start. Neighbouring members whose names
+// agree up to the first dot are a sample, which is a record with a column for each extension.
+
+const (
+	// Planning finds the columns in the first sampledShardBytes of sampledShards shards.
+	sampledShards, sampledShardBytes = 16, 4 << 20
+	// A record batch ends at rowsPerBatch samples, or after sampleBatchBytes.
+	sampleBatchBytes = 4 << 20
+	// maxExtensions limits the columns.
+	maxExtensions = 1000
+)
+
+// extensionType returns the type of a column. As for the webdataset package, the part after the last dot decides.
+func extensionType(extension string) string {
+	switch extension[strings.LastIndexByte(extension, '.')+1:] {
+	case "txt", "text", "transcript":
+		return "VARCHAR"
+	case "cls", "cls2", "index", "inx":
+		return "BIGINT"
+	case "json", "jsn":
+		return "JSON"
+	}
+	return "BLOB"
+}
+
+// nextField moves to the next member of a shard that belongs to a sample. After the last, the error is io.EOF.
+func (t *tarFile) nextField() (a archived, key, extension string, err error) {
+	for {
+		if a, err = t.next(); err != nil {
+			return a, "", "", err
+		}
+		folder, base := path.Split(a.name)
+		top, _, _ := strings.Cut(a.name, "/")
+		if isMeta := strings.HasPrefix(top, "__") && strings.HasSuffix(top, "__"); isMeta || isMacMetadata(a.name) {
+			continue
+		}
+		stem, extension, _ := strings.Cut(base, ".")
+		if stem == "" || extension == "" || sqlname.Equal(extension, format.SampleKey) {
+			return a, "", "", processor.Fatal("%s: its member %.200q belongs to no sample, whose files are named KEY.EXTENSION: remove it, as with tar --delete", t.archive.GetPath(), a.name)
+		}
+		return a, folder + stem, strings.ToLower(extension), a.problem(t.archive)
+	}
+}
+
+// sniffShards is Sniff for the format webdataset. It opens only some shards, unless the source unites all by name.
+func sniffShards(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
+	if err := o.Measure(ctx, fragments); err != nil {
+		return nil, err
+	}
+	for _, f := range fragments {
+		f.Whole, f.Section, f.Compression = true, nil, pb.Compression_COMPRESSION_NONE // openTar finds it
+	}
+	sample := Spread(fragments, sampledShards)
+	if src.GetUnionByName() {
+		sample = Spread(fragments, len(fragments))
+	}
+	extensions := make([][]string, len(sample))
+	err := o.withThreadsFor(fragments).each(ctx, len(sample), func(i int) (err error) {
+		extensions[i], err = o.extensionsIn(ctx, fragments[sample[i]], src.GetUnionByName())
+		return err
+	})
+	columns := []*workpb.Column{{Name: format.SampleKey, Type: "VARCHAR"}}
+	for _, extension := range slices.Compact(slices.Sorted(slices.Values(slices.Concat(extensions...)))) {
+		columns = append(columns, &workpb.Column{Name: extension, Type: extensionType(extension)})
+	}
+	if err == nil && len(columns) > maxExtensions {
+		err = tooManyExtensions(fragments[0])
+	}
+	return &Sniffed{Format: pb.Format_FORMAT_WEBDATASET, Columns: columns, Shapes: []*Shape{{Columns: columns}}}, err
+}
+
+func tooManyExtensions(shard *workpb.Fragment) error {
+	return processor.Fatal("%s: the shards have %d or more extensions, which begin at a name's first dot: "+
+		"rename the members, or read them with --format files '%s/'", shard.GetPath(), maxExtensions, shard.GetName())
+}
+
+// extensionsIn returns the extensions at the start of a shard, or in all of it.
+func (o Options) extensionsIn(ctx context.Context, shard *workpb.Fragment, whole bool) (extensions []string, _ error) {
+	const leastSamples = 8
+	t, err := o.openTar(ctx, shard)
+	if err != nil {
+		return nil, err
+	}
+	defer t.Close()
+	for samples, latest := 0, ""; len(extensions) < maxExtensions; {
+		a, key, extension, err := t.nextField()
+		if err == io.EOF {
+			return extensions, nil
+		} else if err != nil {
+			return nil, err
+		}
+		if key != latest {
+			if samples, latest = samples+1, key; !whole && samples > leastSamples && a.place.GetOffset() > sampledShardBytes {
+				return extensions, nil
+			}
+		}
+		if !slices.Contains(extensions, extension) {
+			extensions = append(extensions, extension)
+		}
+	}
+	return nil, tooManyExtensions(shard)
+}
+
+// shardRows is Reader.rows for a shard.
+func (r *Reader) shardRows(ctx context.Context, in File, shard *workpb.Fragment, yield func(int64, arrow.RecordBatch) bool) error {
+	o := r.options
+	o.opened = borrowed{in}
+	t, err := o.openTar(ctx, shard)
+	if err != nil {
+		return err
+	}
+	defer t.Close()
+	s := newSamples(t, r.input)
+	defer s.builder.Release()
+	for at := int64(0); ; {
+		a, key, extension, err := t.nextField()
+		if err != nil && err != io.EOF {
+			return err
+		}
+		if s.key != "" && key != s.key {
+			if s.end(); err == io.EOF || s.rows >= rowsPerBatch || s.batchBytes >= sampleBatchBytes {
+				batch := s.builder.NewRecordBatch()
+				goesOn := yield(at, batch)
+				if batch.Release(); !goesOn {
+					return nil
+				}
+				at, s.rows, s.batchBytes = at+int64(s.rows), 0, 0
+			}
+		}
+		if err == io.EOF {
+			return nil
+		}
+		if err := s.add(a, key, extension); err != nil {
+			return err
+		}
+	}
+}
+
+// samples builds record batches from the members of a shard.
+type samples struct {
+	shard    *tarFile
+	builder  *array.RecordBuilder
+	columns  []*workpb.Column
+	maxBytes int64 // of a sample
+
+	seen       map[string]bool // the first keys of the shard
+	key        string          // of the unfinished sample; empty if there is none
+	bytes      int64           // of that sample
+	rows       int             // the finished samples in builder
+	batchBytes int64
+	content    []byte
+}
+
+func newSamples(shard *tarFile, in processor.Input) *samples {
+	builder := array.NewRecordBuilder(memory.DefaultAllocator, format.SchemaOf(in.Columns))
+	return &samples{shard: shard, builder: builder, columns: in.Columns, maxBytes: in.MaxRecordBytes, seen: map[string]bool{}}
+}
+
+// add adds the shard's current member to its sample.
+func (s *samples) add(a archived, key, extension string) error {
+	fail := func(text string, args ...any) error {
+		return processor.Fatal("%s: its member %.200q "+text, append([]any{s.shard.archive.GetPath(), a.name}, args...)...)
+	}
+	if s.key == "" {
+		if s.seen[key] {
+			return fail("is apart from the other files of its sample: pack the shard again, as with tar --sort=name")
+		}
+		if s.key, s.bytes = key, 0; len(s.seen) < jobspec.MaxFragments {
+			s.seen[key] = true
+		}
+		s.builder.Field(columnAt(s.columns, format.SampleKey)).(*array.StringBuilder).Append(key)
+	}
+	column := columnAt(s.columns, extension)
+	switch s.bytes += a.size; {
+	case column < 0:
+		return fail("has an extension that the sampled shards lack: add --union-by-name, with which planning reads all names")
+	case s.builder.Field(column).Len() > s.rows:
+		return fail("is there twice: pack the shard again")
+	case s.bytes > s.maxBytes:
+		return fail("makes its sample larger than %d bytes: raise --max-record", s.maxBytes)
+	}
+	s.content, s.batchBytes = slices.Grow(s.content[:0], int(a.size))[:a.size], s.batchBytes+a.size
+	if _, err := io.ReadFull(s.shard, s.content); err != nil {
+		return brokenArchive(s.shard.archive, err)
+	}
+	if err := appendField(s.builder.Field(column), s.columns[column].GetType(), s.content); err != nil {
+		return fail("%v: correct it, or read the members as bytes with --format files '%s/'", err, s.shard.archive.GetName())
+	}
+	return nil
+}
+
+// end finishes a sample.
+func (s *samples) end() {
+	for _, field := range s.builder.Fields() {
+		if field.Len() == s.rows {
+			field.AppendNull()
+		}
+	}
+	s.key, s.rows = "", s.rows+1
+}
+
+func appendField(to array.Builder, columnType string, content []byte) error {
+	switch to := to.(type) {
+	case *array.Int64Builder:
+		number, err := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64)
+		if err != nil {
+			return errors.New("is no integer")
+		}
+		to.Append(number)
+	case *array.StringBuilder:
+		if !utf8.Valid(content) {
+			return errors.New("is not UTF-8 text")
+		} else if columnType == "JSON" && !json.Valid(content) {
+			return errors.New("is not JSON")
+		}
+		to.BinaryBuilder.Append(content)
+	default:
+		to.(*array.BinaryBuilder).Append(content)
+	}
+	return nil
+}

@@ -13,6 +13,7 @@ const copyWithDuckDB = `
 import sys, duckdb
 from importlib.resources import files
 duckdb.load_extension(f"{files('duckdb_extension_postgres_scanner')}/extensions/v{duckdb.__version__}/postgres_scanner.duckdb_extension")
+duckdb.execute("SET enable_progress_bar = false")
 duckdb.execute(f"COPY (FROM postgres_scan('{sys.argv[1]}', 'public', 'orders')) TO '{sys.argv[2]}'")`
 
 // postgres copies a table of 5 million rows to a Parquet file. The database shares the machine's cores.

@@ -484,6 +484,7 @@ func (r *Runner) reader(job *workpb.JobContext, files *uploads.Files) *source.Re
 	return source.NewReader(src, plan, source.Options{
 		Roots: r.Roots, Network: r.Network, Uploads: files, Starts: &r.starts, Spool: &r.spool, MaxCopyBytes: r.MaxCopyBytes,
 		TempDir: r.Temp.Path(), Job: job.GetJob(), Shift: r.Shift,
+		TimeZone: job.GetSpec().GetTimeZone(),
 	})
 }
 

@@ -33,13 +33,13 @@ const (
 	begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 )
 
-// Read yields the wanted rows of one snapshot, in the planned columns. A view's or a query's rows keep their order.
-// Tell takes notes, and may be nil. A table can be read only once.
-func (t *Table) Read(ctx context.Context, planned []*workpb.Column, wanted *workpb.PostgresRead, tell func(*pb.Note)) processor.Records {
+// Read yields the wanted rows of one snapshot, in the planned columns and a time zone. A view's or a query's rows
+// keep their order. Tell takes notes, and may be nil. A table can be read only once.
+func (t *Table) Read(ctx context.Context, planned []*workpb.Column, zone string, wanted *workpb.PostgresRead, tell func(*pb.Note)) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
-		s := &scan{Table: t, schema: format.SchemaOf(planned), batches: make(chan arrow.RecordBatch)}
+		s := &scan{Table: t, schema: schemaIn(zone, planned), batches: make(chan arrow.RecordBatch)}
 		var err error
 		go func() {
 			defer close(s.batches)
@@ -57,6 +57,19 @@ func (t *Table) Read(ctx context.Context, planned []*workpb.Column, wanted *work
 			yield(nil, cmp.Or(ctx.Err(), t.failed(err)))
 		}
 	}
+}
+
+func schemaIn(zone string, columns []*workpb.Column) *arrow.Schema {
+	fields := format.SchemaOf(columns).Fields()
+	for i := range fields {
+		fields[i] = format.MapField(fields[i], func(f arrow.Field) arrow.Field {
+			if t, is := f.Type.(*arrow.TimestampType); is && t.TimeZone != "" {
+				f.Type = &arrow.TimestampType{Unit: t.Unit, TimeZone: cmp.Or(zone, t.TimeZone)}
+			}
+			return f
+		})
+	}
+	return arrow.NewSchema(fields, nil)
 }
 
 // scan is one reading of a table.

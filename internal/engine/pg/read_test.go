@@ -87,7 +87,7 @@ func (d database) open(parameters string) *Table {
 func (d database) sum(t *Table, cursor *workpb.Cursor, tell func(*pb.Note), between func(batch int)) (string, error) {
 	defer t.Close()
 	rows, sum, n := 0, 0, 0
-	for batch, err := range t.Read(d.Context(), t.Columns(), &workpb.PostgresRead{Cursor: cursor}, tell) {
+	for batch, err := range t.Read(d.Context(), t.Columns(), "", &workpb.PostgresRead{Cursor: cursor}, tell) {
 		if err != nil {
 			return "", err
 		}

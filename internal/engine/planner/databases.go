@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
@@ -114,6 +116,16 @@ func (b *builder) queriesDirectly() bool {
 	first := b.graph.stages[0]
 	readsOnlySource := slices.Equal(first.reads, []*node{b.graph.source}) && first.stage.GetSql() != ""
 	return b.hasOneReader() && readsOnlySource && !needsBatches
+}
+
+// copiesDatabase reports whether a query gives the source's PostgreSQL table as it is, so that it needs no DuckDB.
+func (b *builder) copiesDatabase(d *derive.Derivation) bool {
+	readsTable := b.database != nil && b.flow.source
+	if !readsTable || !d.OnlySelects || !sameColumns(d.ResultColumns, b.columns) {
+		return false
+	}
+	mayChange := func(f arrow.Field) bool { return format.HasMarks(f) || arrow.IsNested(f.Type.ID()) }
+	return !slices.ContainsFunc(format.SchemaOf(b.columns).Fields(), mayChange)
 }
 
 // readOnce makes a stage that scans a PostgreSQL table one batch.

@@ -122,6 +122,9 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 		return err
 	case len(stages) > 0:
 		return b.addSpread(ctx, d, stages, tables[0])
+	case b.copiesDatabase(d):
+		b.read(b.columns)
+		return nil
 	case b.isOneBatch():
 		return b.answer(d.Whole, d.BatchColumns, d, "")
 	case d.Kind == derive.Direct:

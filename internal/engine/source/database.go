@@ -38,7 +38,7 @@ func (r *Reader) databasePart(f *workpb.Fragment) processor.Part {
 				return
 			}
 			defer t.Close()
-			t.Read(ctx, r.input.Columns, f.GetPostgres(), r.options.Note)(yield)
+			t.Read(ctx, r.input.Columns, r.options.TimeZone, f.GetPostgres(), r.options.Note)(yield)
 		}
 	}}
 }

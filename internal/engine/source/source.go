@@ -74,6 +74,8 @@ type Options struct {
 	MaxCopyBytes int64
 	// TempDir is the folder for unpacked copies; the system's if empty.
 	TempDir string
+	// TimeZone is the job's, in which a database's times are shown; UTC if empty.
+	TimeZone string
 	// Shift is added to the offsets of records in plain text files. Replay uses it for a file that
 	// holds one record of another file.
 	Shift int64

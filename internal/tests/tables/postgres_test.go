@@ -127,6 +127,10 @@ func (c client) steps() {
 	c.agrees("SELECT count(*) FROM orders WHERE id > 3", "run", "--table", "o="+c.table("orders"),
 		"--sql", "SELECT id FROM o WHERE id = 3", "--sql", "SELECT count(*) FROM o WHERE id > (FROM input)")
 	c.agrees("SELECT name FROM orders WHERE name LIKE '%ab' OR id < 4", "run", "FROM input", c.url+"?query=SELECT name FROM orders WHERE name LIKE '%ab' OR id < 4;")
+	inTokyo := []string{"--time-zone", "Asia/Tokyo", c.table("orders")}
+	if copied, queried := c.millrace(append([]string{"run", "FROM input"}, inTokyo...)...), c.millrace(append([]string{"run", "FROM input LIMIT 100"}, inTokyo...)...); copied != queried {
+		c.Errorf("a plain copy gives\n%.300s\nbut a query gives\n%.300s", copied, queried)
+	}
 	c.gives("100", "run", "--command", "wc -l", "--sql", "SELECT line::INT - 1 AS n FROM input", c.table("orders"))
 	c.gives("0 1 2 3 4 5", "run", "--each-line", "--command", "echo {shop}", "--sql", "FROM input ORDER BY ALL", c.table("shops"))
 

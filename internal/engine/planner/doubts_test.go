@@ -76,6 +76,9 @@ func TestDoubtfulGuessesAreNoted(t *testing.T) {
 		{"1::Heat::1995\n2::Up::2009\n", "", "that 0.csv has one column (--csv-delimiter '::' fits too)", ""},
 		{"1,#ff0000,#000000\n2,#00ff00,#ffffff\n", "", "", ""},
 		{"color\n#ff0000\n#00ff00\n", "", "", ""},
+		{"title\n" + strings.Repeat("Issue #7\n", 12), "", "", ""},
+		{"url\n" + strings.Repeat("http://a/b#c\n", 12), "", "", ""},
+		{"name,age\nAnn,3\n\nBob,NA\nCy,4\nDi,5\n", "", "", ""},
 
 		{"HTTP/1.1 200 OK\nDate: Mon, 05 Jan\nServer: nginx\nExpires: Tue, 06 Jan\nAge: none\n\nid,name,city\n1,Ann,Graz\n", "", skip(6), ""},
 		{"Station;Graz\nLat;47\n\nday;min;max\n2026-01-01;1;2\n", "", skip(3), ""},

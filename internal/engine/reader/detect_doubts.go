@@ -176,6 +176,9 @@ func (d *detector) rareDelimiter(one *trial) string {
 		if l.width < 2 || len(l.body()) < 2 || 10*l.lost() > len(l.records) {
 			continue
 		}
+		if last := asString(records[len(records)-1].text); delimiter == "#" && (strings.Contains(last, " #") || strings.Contains(last, "://")) {
+			continue // as in Issue #7, or in a URL
+		}
 		typed := slices.ContainsFunc(l.columnsBelow(l.body(), l.width), func(values []string) bool { return l.usualLook(values) != looksText })
 		aligned := slices.ContainsFunc(l.body(), func(r shape) bool { return strings.Contains(strings.TrimSpace(asString(r.text)), "  ") })
 		if typed || delimiter == Whitespace && aligned || !slices.Contains(proseDelimiters, delimiter) {
@@ -218,8 +221,10 @@ func (l *layout) laterTable(chosen *layout) int {
 			continue
 		}
 		names, _ := l.Fields(r.text)
-		hasNumber := slices.ContainsFunc(names, func(name string) bool { return l.lookOf(name) == looksNumber })
-		if afterBlank && isWider && !isProse(names) || !hasNumber && l.hasEvidentHeader(l.records[i:]) {
+		hasValue := slices.ContainsFunc(names, func(name string) bool {
+			return l.lookOf(name) == looksNumber || slices.Contains(nullWords, strings.ToLower(name))
+		})
+		if afterBlank && isWider && !isProse(names) || !hasValue && l.hasEvidentHeader(l.records[i:]) {
 			return at
 		}
 	}

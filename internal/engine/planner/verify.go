@@ -235,6 +235,9 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 
 // VerifyFragment checks that a fragment's data file or archive, and its delete files, are in the scope of its source.
 func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.Scope, sourceName string, deps Deps) error {
+	if f.GetMember() != nil && !source.LiesInItsArchive(f) { // caches and the names of outputs use the member's path
+		return Forged("it reads %s from another archive", f.GetPath())
+	}
 	paths := []string{source.Stored(f).GetPath()}
 	for _, d := range f.GetLake().GetDeletes() {
 		paths = append(paths, d.GetPath())

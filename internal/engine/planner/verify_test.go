@@ -48,6 +48,27 @@ func TestOnlyTheJobDecidesWhetherAProgramGetsArguments(t *testing.T) {
 	}
 }
 
+func TestVerifyKeepsToAnArchive(t *testing.T) {
+	scope, _ := source.ScopeOf(&pb.Source{Files: []string{"/d/x.zip/*.csv", "/d/a.csv"}})
+	for _, c := range []struct {
+		archive, member string
+		honest          bool
+	}{
+		{"/d/x.zip", "/d/x.zip/a.csv", true},
+		{"/d/y.zip", "/d/y.zip/a.csv", false},
+		{"/d/y.zip", "/d/x.zip/a.csv", false},
+		{"/d/x.zip", "/d/y.zip/a.csv", false},
+		{"/d/x.zip", "/d/x.zip/../../a.csv", false},
+		{"/d/a.csv", "/d/a.csv/a.csv", false},
+		{"", "/etc/passwd", false},
+	} {
+		f := &workpb.Fragment{Path: c.member, Member: &workpb.Member{Archive: &workpb.Fragment{Path: c.archive}}}
+		if err := VerifyFragment(t.Context(), f, scope, "the source", Deps{}); (err == nil) != c.honest {
+			t.Errorf("%v: %v", c, err)
+		}
+	}
+}
+
 func TestVerifyKeepsToATablesFolder(t *testing.T) {
 	folder := t.TempDir()
 	const log = `{"protocol":{"minReaderVersion":1,"minWriterVersion":2}}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"regexp"
 	"slices"
 	"strings"
@@ -22,6 +23,13 @@ import (
 
 // Stored returns the archive of a member, and any other fragment itself.
 func Stored(f *workpb.Fragment) *workpb.Fragment { return cmp.Or(f.GetMember().GetArchive(), f) }
+
+// LiesInItsArchive reports whether a member's path is that of an archive and a name, as List makes it.
+func LiesInItsArchive(f *workpb.Fragment) bool {
+	archive := f.GetMember().GetArchive().GetPath()
+	name, found := strings.CutPrefix(f.GetPath(), location.WithoutQuery(archive)+"/")
+	return found && IsArchive(archive) && fs.ValidPath(name)
+}
 
 // inArchive is an entry of a source that reaches into archives, as in 2026/*.zip/*.csv.
 type inArchive struct {

@@ -16,6 +16,12 @@ import (
 // SampleKey is the column with the stem that the files of a WebDataset sample share.
 const SampleKey = "__key__"
 
+// IsShardMetadata reports whether readers of a shard skip a member, because of the first part of its name.
+func IsShardMetadata(name string) bool {
+	top, _, _ := strings.Cut(name, "/")
+	return top == "__MACOSX" || strings.HasPrefix(top, "__") && strings.HasSuffix(top, "__")
+}
+
 // shardEncoder writes a WebDataset shard. Each value that is not NULL becomes the member KEY.COLUMN.
 type shardEncoder struct {
 	to   *tar.Writer
@@ -84,7 +90,11 @@ func (e *shardEncoder) add(key, extension string) error {
 	if extension == "" || strings.ContainsAny(extension, "/\x00") {
 		return processor.Fatal("the column %.200q can't be a file's extension: rename it with AS", extension)
 	}
-	if err := e.to.WriteHeader(&tar.Header{Name: key + "." + extension, Size: int64(len(e.text)), Mode: 0o644}); err != nil {
+	name := key + "." + extension
+	if IsShardMetadata(name) {
+		return processor.Fatal("readers of a shard take %.200q for metadata, and skip it: give the sample a %s that doesn't begin with __", name, SampleKey)
+	}
+	if err := e.to.WriteHeader(&tar.Header{Name: name, Size: int64(len(e.text)), Mode: 0o644}); err != nil {
 		return err
 	}
 	_, err := e.to.Write(e.text)

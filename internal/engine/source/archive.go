@@ -37,6 +37,8 @@ const (
 	maxMemberNameBytes = 4096
 	tarBlockBytes      = 512
 	tarMarkOffset      = 257
+	// The header of a zip file's member begins with zipHeaderMark, and has zipHeaderBytes before the name.
+	zipHeaderMark, zipHeaderBytes = "PK\x03\x04", 30
 )
 
 // IsArchive reports whether a path has the extension of a zip or tar file.
@@ -154,6 +156,35 @@ func (d *zipDirectory) headerOffset(f *zip.File) int64 {
 	return d.latest
 }
 
+// checkLayout checks what package zip doesn't: that each member has its own bytes, and that the table of contents
+// is the file's own. That package takes the last one that it finds, which may belong to a zip file inside a cut one.
+func (d *zipDirectory) checkLayout(archive *workpb.Fragment, files []*zip.File) error {
+	size := archive.GetSizeBytes()
+	places := []byteRange{{size, size}}
+	for _, f := range files {
+		if f.UncompressedSize64 == 0 && f.CRC32 != 0 { // no read would verify it
+			return brokenArchive(archive, fmt.Errorf("the member %.200q has a wrong size or checksum", f.Name))
+		}
+		at := d.headerOffset(f)
+		places = append(places, byteRange{at, at + zipHeaderBytes + int64(min(f.CompressedSize64, uint64(size)))})
+	}
+	slices.SortFunc(places, func(a, b byteRange) int { return cmp.Compare(a.from, b.from) })
+	for i, place := range places[1:] {
+		if place.from < places[i].to {
+			return processor.Fatal("%s: its members overlap or lie outside it, as in a zip bomb or a split archive: if you trust it, unpack it first", archive.GetPath())
+		}
+	}
+	if places[0].from == 0 {
+		return nil
+	}
+	start := make([]byte, len(zipHeaderMark)) // a program may come first, which unpacks the archive
+	if _, err := d.File.ReadAt(start, 0); err != nil || string(start) != zipHeaderMark {
+		return brokenArchive(archive, err)
+	}
+	return processor.Fatal("%s: its table of contents lacks its first member, as if it were cut off, or several were joined by cat: "+
+		"copy it again, or give them as separate files", archive.GetPath())
+}
+
 func (o Options) eachInZip(ctx context.Context, archive *workpb.Fragment, visit func(archived) error) error {
 	file, err := openChecked(ctx, archive, o)
 	if err != nil {
@@ -164,6 +195,9 @@ func (o Options) eachInZip(ctx context.Context, archive *workpb.Fragment, visit 
 	z, err := zip.NewReader(directory, archive.GetSizeBytes())
 	if err != nil && !errors.Is(err, zip.ErrInsecurePath) {
 		return cmp.Or(verify(file, archive), brokenArchive(archive, err))
+	}
+	if err := directory.checkLayout(archive, z.File); err != nil {
+		return err
 	}
 	for _, f := range z.File {
 		name := strings.ReplaceAll(f.Name, `\`, "/") // as some programs on Windows write it

@@ -136,11 +136,28 @@ func TestFolderMayBeNamedLikeAnArchive(t *testing.T) {
 	}
 }
 
+// twice gives the only member of a zip file, whose name has one letter, a second entry in the table of contents.
+func twice(archive string) string {
+	const nameOffset = 46
+	entry, end := strings.Index(archive, "PK\x01\x02"), strings.Index(archive, "PK\x05\x06")
+	second, last := []byte(archive[entry:end]), []byte(archive[end:])
+	second[nameOffset]++
+	last[8], last[10], last[12] = 2, 2, 2*last[12] // the entries, twice, and their bytes
+	return archive[:end] + string(second) + string(last)
+}
+
+func TestProgramMayPrecedeAZipFile(t *testing.T) {
+	if got, err := readMembers(t, "x.zip/", "#!/bin/sh\n"+zipOf(nil, "a", "A")); got != "a=A" {
+		t.Errorf("got %q, %v", got, err)
+	}
+}
+
 func TestBadArchivesAreRefused(t *testing.T) {
 	link := func(kind byte) func(*tar.Header) {
 		return func(h *tar.Header) { h.Typeflag, h.Linkname, h.Size = kind, "/etc", 0 }
 	}
-	good := tarOf(nil, "a", "A")
+	good, inner := tarOf(nil, "a", "A"), zipOf(nil, "a", "A")
+	outer := zipOf(func(*zip.FileHeader) {}, "in.zip", inner, "b", "B")
 	for _, c := range []struct{ entry, archive, want string }{
 		{"x.zip/a", zipOf(nil, "a", "A", "../b", "B"), `"../b" leads out`},
 		{"x.tar/", tarOf(nil, "/etc/passwd", "B"), "leads out"},
@@ -154,6 +171,10 @@ func TestBadArchivesAreRefused(t *testing.T) {
 		{"x.zip/", zipOf(func(h *zip.FileHeader) { h.Method = 9 }, "a", "A"), "Deflate64"},
 		{"x.zip/", zipOf(func(h *zip.FileHeader) { h.CRC32 = 1 }, "a", "A"), "wrong checksum"},
 		{"x.zip/", zipOf(func(h *zip.FileHeader) { h.UncompressedSize64 = 200 << 20 }, "a", "A", "b", "B"), "zip bomb"},
+		{"x.zip/", zipOf(func(h *zip.FileHeader) { h.UncompressedSize64, h.CRC32 = 0, 1 }, "a", "A"), "wrong size"},
+		{"x.zip/", twice(inner), "overlap"},
+		{"x.zip/", zipOf(nil, "b", strings.Repeat("B", 99)) + inner, "joined by cat"},
+		{"x.zip/", outer[:strings.Index(outer, inner)+len(inner)+9], "cut off"},
 		{"x.tgz/", gzipped(tarOf(func(h *tar.Header) { h.Size = 1 << 40 }, "a", "A")), "zip bomb"},
 		{"x.tar/", tarOf(nil, "a", "A", "./a", "B"), "two members"},
 		{"x.tar/", good + good, "joined by cat"},

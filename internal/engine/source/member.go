@@ -107,7 +107,7 @@ func (m *memberFile) fill(p []byte, at int64) (err error) {
 
 // locate finds the member's bytes. In a zip file they follow a header, whose length only the header has.
 func (m *memberFile) locate() error {
-	const headerBytes, usualRest = 30, 1 << 10
+	const usualRest = 1 << 10
 	place := m.fragment.GetMember()
 	from, size := place.GetOffset(), cmp.Or(place.GetDeflatedBytes(), m.fragment.GetSizeBytes())
 	if from < 0 || size < 0 {
@@ -115,15 +115,15 @@ func (m *memberFile) locate() error {
 	}
 	if place.Crc32 != nil {
 		m.fetchUpTo(from + usualRest + size)
-		header := make([]byte, headerBytes)
-		if _, err := io.ReadFull(io.NewSectionReader(m.archive, from, headerBytes), header); err != nil {
+		header := make([]byte, zipHeaderBytes)
+		if _, err := io.ReadFull(io.NewSectionReader(m.archive, from, zipHeaderBytes), header); err != nil {
 			return err
 		}
-		if string(header[:4]) != "PK\x03\x04" {
-			return errors.New("the member has no header")
+		if string(header[:4]) != zipHeaderMark {
+			return errors.New("the member has no header, as in a part of a split archive")
 		}
 		nameBytes, extraBytes := binary.LittleEndian.Uint16(header[26:]), binary.LittleEndian.Uint16(header[28:])
-		from += headerBytes + int64(nameBytes) + int64(extraBytes)
+		from += zipHeaderBytes + int64(nameBytes) + int64(extraBytes)
 	}
 	m.fetchUpTo(from + size)
 	m.stored = io.NewSectionReader(m.archive, from, size)

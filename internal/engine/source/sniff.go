@@ -79,8 +79,8 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		s.Documents, s.FirstLines[i] = s.Documents || t.document, t.first
 	}
 	for _, f := range fragments {
-		isCompressed := f.Compression != pb.Compression_COMPRESSION_NONE || f.GetMember().GetDeflatedBytes() > 0
-		f.Whole = f.Whole || isCompressed || encoded(src) || s.Documents
+		hasChecksum := f.Member != nil && f.Member.Crc32 != nil // only a read in order verifies it
+		f.Whole = f.Whole || f.Compression != pb.Compression_COMPRESSION_NONE || hasChecksum || encoded(src) || s.Documents
 		if formats.Of(s.Format).Binary() { // such a file is also read by its path, and must not grow
 			f.Section = nil
 		}

@@ -55,8 +55,7 @@ func (t *tarFile) nextField() (a archived, key, extension string, err error) {
 			return a, "", "", err
 		}
 		folder, base := path.Split(a.name)
-		top, _, _ := strings.Cut(a.name, "/")
-		if isMeta := strings.HasPrefix(top, "__") && strings.HasSuffix(top, "__"); isMeta || isMacMetadata(a.name) {
+		if format.IsShardMetadata(a.name) || isMacMetadata(a.name) {
 			continue
 		}
 		stem, extension, _ := strings.Cut(base, ".")

@@ -3,6 +3,7 @@
 package tables
 
 import (
+	"encoding/binary"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -81,6 +82,13 @@ func TestArchivesGiveTheAnswersOfTheirFiles(t *testing.T) {
 	u.refused("--follow can't read the members", "run", "FROM input", "only.zip/a.csv", "--follow")
 }
 
+func TestDamageInAStoredMemberIsNoticed(t *testing.T) {
+	u := newUser(t)
+	u.needsTool("zip", "-v")
+	u.shell("(echo id; seq 100000 199999) >a.csv; zip -q0 good.zip a.csv; LC_ALL=C sed s/^150000$/950000/ good.zip >bad.zip")
+	u.refused("wrong checksum", "run", "--batches", "4", "SELECT sum(id) FROM 'bad.zip'")
+}
+
 func TestOneMemberOfAZipInABucket(t *testing.T) {
 	u := newUser(t)
 	u.needsTool("zip", "-v")
@@ -109,6 +117,27 @@ func TestArchivesOnACluster(t *testing.T) {
 	u.prints("n\n3\n", "submit", "--wait", sum+" JOIN 'data/x.tgz/' USING (id)", "data/*.tgz/a.csv")
 	u.prints("n\n7\n", "submit", "--wait", "--upload", sum+" JOIN 'own.tgz' USING (id)", "own.tgz/*.csv")
 	u.refused("--data-root", "submit", "--wait", "--retries", "0", sum, "own.tgz/a.csv")
+}
+
+func TestAvroAndXZOnAClusterAndInABucket(t *testing.T) {
+	u := newUser(t)
+	u.needsTool("xz", "-V")
+	const marker = "0123456789abcdef"
+	const schema = `{"type":"record","name":"r","fields":[{"name":"id","type":"long"}]}`
+	// Each number is doubled. The only block has two records in two bytes: 1 and 2.
+	u.write("data/a.avro", "Obj\x01\x02\x16avro.schema"+string(binary.AppendVarint(nil, int64(len(schema))))+schema+"\x00"+marker+"\x04\x04\x02\x04"+marker)
+	u.shell(`printf 'id\n2\n3\n' | xz -0 >data/b.csv.xz`)
+	b := storetest.NewBucket(t, "s3")
+	b.PutFile("a.avro", u.path("data/a.avro"))
+	b.PutFile("b.csv.xz", u.path("data/b.csv.xz"))
+	u.env = append(u.env, b.Env()...)
+	printed := u.start("gossip", "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--store", u.TempDir())
+	u.env = append(u.env, "MILLRACE_SERVER="+printed["listen"])
+	u.start("name", "worker", "--join", printed["gossip"], "--data-root", u.path("data"), "--data-root", b.URL(""))
+	const join = "SELECT id FROM input JOIN '%s' USING (id)"
+	u.prints("id\n2\n", "submit", "--wait", fmt.Sprintf(join, "data/b.csv.xz"), b.URL("*.avro"))
+	u.prints("id\n2\n", "submit", "--wait", fmt.Sprintf(join, "data/a.avro"), b.URL("*.xz"))
+	u.prints("id\n2\n", "submit", "--wait", "--upload", fmt.Sprintf(join, "data/b.csv.xz"), "data/a.avro")
 }
 
 var archivesOverSSH = flag.Bool("archives-over-ssh", false, "also read archives on a host that doesn't see them")
@@ -159,6 +188,7 @@ class Classify:
 	for text, query := range map[string]string{
 		"needs the column __key__": "SELECT 1 AS cls", "without a dot": "SELECT 'a.b' AS __key__, 1 AS cls",
 		"two samples": "SELECT 'a' AS __key__, 1 AS cls FROM range(2)", "only NULL": "SELECT 'a' AS __key__, NULL AS cls",
+		"for metadata": "SELECT '__a__/b' AS __key__, 1 AS cls",
 	} {
 		u.refused(text, "run", query, "--output-format", "webdataset")
 	}

@@ -3,7 +3,6 @@ package derive
 import (
 	"context"
 	"slices"
-	"strings"
 )
 
 // Usage says how a query uses an input whose columns are unknown. All names are in lower case.
@@ -58,11 +57,6 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 	}
 	if stars != 0 || selectsOf(root) == nil {
 		return nil
-	}
-	for _, name := range u.Names { // in a subquery, a second x is named x_1
-		if stem := strings.TrimRight(name, "0123456789"); stem != name && len(selectsOf(root)) > 1 {
-			u.Names = append(u.Names, strings.TrimSuffix(stem, "_"))
-		}
 	}
 	slices.Sort(u.Names)
 	u.Names = slices.Compact(u.Names)
@@ -131,6 +125,7 @@ func passingStars(query node) (stars []node) {
 	if anywhere(query["modifiers"], usesAll) || len(list(query, "group_sets")) > 0 || query["aggregate_handling"] != "STANDARD_HANDLING" {
 		return nil
 	}
+	mayRename := false // an earlier item may have any column's name, so a star's x may become x_1
 	for _, item := range nodes(query, "select_list") {
 		row := argumentOf(argumentOf(item, "unnest"), "struct_update")
 		if plainName(row) == "__record" && len(list(item, "children")) == 1 {
@@ -138,8 +133,12 @@ func passingStars(query node) (stars []node) {
 			item = row
 		}
 		if class(item) == "STAR" && item["expr"] == nil && text(item, "relation_name")+text(item, "alias") == "" {
+			if mayRename {
+				return nil
+			}
 			stars = append(stars, item)
 		}
+		mayRename = mayRename || len(stars) > 0 || functionName(item) == "unnest"
 	}
 	return stars
 }

@@ -63,6 +63,8 @@ func checkScheme(scheme string) error {
 		return fmt.Errorf("write %s://BUCKET/PATH in place of %s://", otherSpellings[lower], scheme)
 	case strings.Contains(lower, "postgres"):
 		return errors.New("a table in PostgreSQL is written as postgres://user@host/database?table=name, and can be an input, a joined table or the output")
+	case strings.HasPrefix(lower, "sqlite"), strings.HasPrefix(lower, "mysql"):
+		return fmt.Errorf("%s:// is not supported: to read it, use the recipe for Python in docs/guides/sources.md#sqlite-and-mysql", scheme)
 	case lower == "kafka":
 		return errors.New("a topic can only be a job's input or output, and can't be joined: save it to a folder with a second job, " +
 			"as in millrace run --incremental 'FROM input' kafka://BROKER/TOPIC -o saved/, and join that folder")

@@ -31,6 +31,15 @@ func LiesInItsArchive(f *workpb.Fragment) bool {
 	return found && IsArchive(archive) && fs.ValidPath(name)
 }
 
+// membersHint says how to choose among the members of a file's archive. It is empty for other files.
+func membersHint(f *workpb.Fragment) string {
+	if f.GetMember() == nil {
+		return ""
+	}
+	return fmt.Sprintf("\nA path or a pattern may reach into the archive, as in '%[1]s/**/*.csv'. "+
+		"To list its members: millrace run --format files 'SELECT path, size FROM input' '%[1]s/'", Stored(f).GetName())
+}
+
 // inArchive is an entry of a source that reaches into archives, as in 2026/*.zip/*.csv.
 type inArchive struct {
 	archives string // a path or a pattern

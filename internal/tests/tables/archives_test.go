@@ -58,6 +58,15 @@ const (
 	exportParquet = `SELECT y, count(*), sum(id) FROM '%[1]s/*/*.parquet' JOIN '%[1]s/b.csv' USING (id) WHERE id > 5000 GROUP BY y ORDER BY y`
 )
 
+func TestAnArchiveOfSeveralFormatsSaysHowToListIt(t *testing.T) {
+	u := newUser(t)
+	u.write("README", "About the data\n")
+	u.write("a.csv", "id,name\n1,Ann\n")
+	u.shell("tar -czf set.tgz README a.csv")
+	u.refused(`--format files 'SELECT path, size FROM input' 'set.tgz/'`, "run", "FROM input", "set.tgz")
+	u.prints("path,size\nset.tgz/README,15\nset.tgz/a.csv,14\n", "run", "--format", "files", "SELECT path, size FROM input", "set.tgz/")
+}
+
 func TestArchivesGiveTheAnswersOfTheirFiles(t *testing.T) {
 	u := newUser(t)
 	packExport(u)

@@ -14,6 +14,7 @@ PACKAGE = {
     "read_(excel|sqlite|mysql|warc|datasource|source)|Data[sS]ource|from_generator": (
         "use read_splits(splits, read); docs/guides/sources.md has recipes"
     ),
+    "read_(database.*|sql_.*|postgres.*|jdbc)": "use read_sql(query, url) for PostgreSQL, or read_splits",
     "starmap": "use map(lambda pair: function(*pair), pairs)",
     ".*Pool.*|imap.*|submit|delayed|remote": "use map(function, items, concurrency=N), which needs no pool",
     "init|shutdown|close|LocalCluster": "map, read and sql start and stop their own processes",

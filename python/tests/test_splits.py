@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import csv
 import dataclasses
 import datetime as dt
 import io
@@ -60,6 +61,9 @@ def test_each_split_is_a_batch():
 def test_what_is_refused():
     for read, message in [
         (lambda _: [(1, "a")], r"dict\(zip"),
+        (lambda _: [[1, 2]], r"dict\(zip"),
+        (lambda _: csv.reader(["a,b"]), r"dict\(zip"),
+        (lambda _: {"n": pd.DataFrame({"n": [1]})}, "dict of tables"),
         (lambda _: iter([{"n": [1]}, {"n": None}]), r"yield \[record\]"),
         (lambda _: pa.table({"m": [1]}), 'declares the column "n"'),
     ]:
@@ -96,6 +100,8 @@ def test_how_read_is_called():
         (lambda d: d.aggregate(n="count(*)"), "a", {"n": 1}),
         (lambda d: d.map(lambda r: {"n": r["a"] + r["c"]}).select("n"), "a B c", {"n": 4}),
         (lambda d: d.sql("SELECT input::JSON->>'c' AS n FROM input"), "a B c", {"n": "3"}),
+        (lambda d: d.sql("SELECT *, * FROM input").select("c_1"), "a B c", {"c_1": 3}),
+        (lambda d: d.sql("SELECT unnest({c: 0}), * FROM input").select("c_1"), "a B c", {"c_1": 3}),
     ],
 )
 def test_only_used_columns_are_asked_for(chain, asked, answer):
@@ -118,6 +124,17 @@ def test_any_splits_are_listed_once():
     data = mill.read_splits(iter(splits), read)
     assert numbers(data) == numbers(data) == [read(split)["n"] for split in splits]
     assert numbers(mill.read_splits(["x" * (2 << 20), Range(4)], read)) == ["x" * 9, "4"]
+
+
+def test_python_types_declare_columns():
+    data = mill.read_splits([0], lambda _: ["a", "b"], columns={"line": str, "x": float})
+    assert data.schema() == {"line": "VARCHAR", "x": "DOUBLE"}
+    assert list(data) == [{"line": "a", "x": None}, {"line": "b", "x": None}]
+
+
+def test_other_databases_lead_to_the_recipe():
+    with pytest.raises(mill.JobError, match=r"sources\.md#sqlite-and-mysql"):
+        mill.read("sqlite:///shop.db").count()
 
 
 def test_no_splits():

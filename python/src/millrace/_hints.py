@@ -12,7 +12,7 @@ from collections import abc
 from typing import Any
 
 # datetime and Decimal are missing, because only their values tell the zone and the scale.
-_TYPES = {
+TYPES = {
     bool: "BOOLEAN",
     int: "BIGINT",
     float: "DOUBLE",
@@ -44,7 +44,7 @@ def columns_of(function: Any) -> str | None:
         if typing.get_origin(hint) in _MANY:
             hint = typing.get_args(hint)[0]
         if hint in (str, bool, int, float):
-            return f"{'line' if hint is str else 'value'} {_TYPES[hint]}"
+            return f"{'line' if hint is str else 'value'} {TYPES[hint]}"
         return _fields(hint) or None
     except Exception:  # an annotation is arbitrary code
         return None
@@ -69,4 +69,4 @@ def _type(hint: Any) -> str:
     hint = _without_none(hint)
     if typing.get_origin(hint) is list:
         return _type(typing.get_args(hint)[0]) + "[]"
-    return _TYPES.get(hint) or f"STRUCT({_fields(hint)})"
+    return TYPES.get(hint) or f"STRUCT({_fields(hint)})"

@@ -11,6 +11,7 @@ from typing import Any
 
 from ._dataset import Dataset
 from ._frames import Frame
+from ._hints import TYPES
 from ._job import Job, Target
 from ._loader import is_stateful
 from ._map import LONG_LINE, ItemWriter, codec_text
@@ -104,7 +105,7 @@ def dataset(
     if taken := {"batch_size", "batch_format", "format"} & {*options}:
         raise TypeError(f"read_splits has no {min(taken)}=: your function decides what it yields")
     if isinstance(columns, Mapping):
-        columns = ", ".join(f"{quoted(name)} {type}" for name, type in columns.items())
+        columns = ", ".join(f"{quoted(name)} {TYPES.get(type, type)}" for name, type in columns.items())
     if not isinstance(columns, (str, list, tuple, type(None))):
         raise TypeError('columns must be SQL such as "id BIGINT, name VARCHAR", or a list of names')
     declared, selected = (columns, None) if isinstance(columns, str) else (None, list(columns or ()) or None)

@@ -12,6 +12,11 @@ def reader_of(function, module, columns):
     return read
 
 
+def is_row(items):
+    """Whether a list has the cells of one row, as from csv.reader. Each cell would become a record."""
+    return any(isinstance(item, str) or is_number(item) for item in items)
+
+
 class SplitResults(Results):
     """Sends records and tables, as they come. A dict is a table if all its values are lists or arrays."""
 
@@ -20,23 +25,32 @@ class SplitResults(Results):
     add_record = Results.add
 
     def take(self, result):
+        """Adds the value that a call has returned."""
+        if isinstance(result, list):
+            self.take_list(result)
+        else:
+            self.add(result)
+
+    def add(self, result):
+        """Adds a value that a call has yielded, or that is in a list."""
         if type(result) is dict or isinstance(result, Mapping):
             self.take_dict(result)
         elif is_record(result) or is_number(result):
             self.take_record(result)
         elif hasattr(type(result), "columns"):
             self.add_tables(result)
-        elif isinstance(result, list):
-            for part in result:
-                (self.take_record if is_record(part) else self.take)(part)
+        elif isinstance(result, list) and not is_row(result):
+            self.take_list(result)
         elif hasattr(result, "__next__") or hasattr(result, "read_next_batch"):
             for part in result:
-                self.take(part)
+                self.add(part)
         elif result is not None:
             raise Refused("it gave a value of type %s; yield Arrow batches, DataFrames, or records such as "
                           "dict(zip(names, row)): %s" % (type_name(result), shown(result)))
 
-    add = take
+    def take_list(self, parts):
+        for part in parts:
+            (self.take_record if is_record(part) else self.add)(part)
 
     def take_record(self, record):
         self.add_record({"line": record} if isinstance(record, str) else record)
@@ -46,6 +60,9 @@ class SplitResults(Results):
         if self.dicts_are_tables == (not is_table):
             raise Refused("it gave a dict with only lists, which is a table, and one with single values, which is a "
                           "record; put each record into a list, as in yield [record]: %s" % shown(result))
+        if is_table and any(hasattr(type(value), "columns") for value in result.values()):
+            raise Refused("it gave a dict of tables, with the keys %s; yield each table, as in "
+                          "yield from tables.values()" % shown(list(result)))
         self.dicts_are_tables = is_table
         (self.add_tables if is_table else self.add_record)(result)
 

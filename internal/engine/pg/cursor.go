@@ -72,6 +72,12 @@ func (t *Table) FindCursor(ctx context.Context) (*workpb.Cursor, error) {
 	if isStandby {
 		return nil, processor.Fatal("--incremental must see which transactions are open, and a standby doesn't show them: connect to the primary")
 	}
+	if err := t.checkSequence(ctx, cursor); err != nil {
+		return nil, t.failed(err)
+	}
+	var server string // two servers that one script has set up have the same OIDs; an operator may hide this number
+	_ = t.conn.QueryRow(ctx, "SELECT system_identifier::text FROM pg_control_system()").Scan(&server)
+	cursor.Identity += " " + server
 	open, err := t.writers(ctx, cursor)
 	if err != nil {
 		return nil, t.failed(err)
@@ -80,6 +86,24 @@ func (t *Table) FindCursor(ctx context.Context) (*workpb.Cursor, error) {
 		cursor.Writers = append(cursor.Writers, w.ID)
 	}
 	return cursor, nil
+}
+
+// checkSequence refuses a serial cursor that ends above its sequence, because it would skip all rows until the
+// sequence gets there. It passes if the sequence was never used, as on a subscriber, or if the user may not see it.
+func (t *Table) checkSequence(ctx context.Context, cursor *workpb.Cursor) error {
+	if !cursor.GetSerial() || cursor.GetUntil() == "" {
+		return nil
+	}
+	var sequence string
+	var isBehind bool
+	err := t.conn.QueryRow(ctx, `
+		SELECT s, coalesce(CASE WHEN has_sequence_privilege(s, 'SELECT, USAGE') THEN pg_sequence_last_value(s::regclass) END < $3::bigint, false)
+		FROM pg_get_serial_sequence($1, $2) s`, t.from, cursor.GetColumn(), cursor.GetUntil()).Scan(&sequence, &isBehind)
+	if isBehind {
+		return processor.Fatal("%s has a row with %s = %s, which its sequence has not reached, so later runs would miss the new rows: "+
+			"run SELECT setval('%s', %[3]s) in PostgreSQL, or choose another column with &cursor=", t.Name(), cursor.GetColumn(), cursor.GetUntil(), sequence)
+	}
+	return err
 }
 
 // chooseCursor returns the column that the URL names, or else the only serial one.

@@ -3,6 +3,7 @@ package pg
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
 	"runtime"
@@ -105,7 +106,22 @@ func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb
 	if err := s.send(ctx, processor.None(s.schema)); err != nil {
 		return err
 	}
-	return s.readAll(ctx)
+	if err := s.readAll(ctx); err != nil || s.ranges == 1 {
+		return err
+	}
+	return s.checkPartitions(ctx)
+}
+
+// checkPartitions fails if a table that the snapshot knows has become a partition since. No lock of a reader prevents
+// that, and only the later ranges have its rows. Unlike pg_class, pg_partition_tree ignores the snapshot.
+func (s *scan) checkPartitions(ctx context.Context) error {
+	var attached bool
+	err := s.conn.QueryRow(ctx, `
+		SELECT EXISTS (SELECT FROM pg_partition_tree($1::regclass) JOIN pg_class c ON c.oid = relid WHERE level > 0 AND NOT relispartition)`, s.from).Scan(&attached)
+	if attached {
+		return errors.New("a partition was attached while the table was read")
+	}
+	return err
 }
 
 // layout reports whether the user may lock the table. If it can be read in ranges of pages, it also returns the

@@ -44,7 +44,7 @@ func TestReading(t *testing.T) {
 	first := database{T: t, url: url + "postgres"}.connect()
 	for name, test := range map[string]func(database){
 		"one_snapshot": oneSnapshot, "waiting_alter": waitingAlter, "changed_columns": changedColumns, "odd_values": oddValues,
-		"late_commits": lateCommits, "wrong_cursors": wrongCursors,
+		"late_commits": lateCommits, "wrong_cursors": wrongCursors, "attached_partition": attachedPartition, "row_above_sequence": rowAboveSequence,
 	} {
 		t.Run(name, func(t *testing.T) {
 			first.exec("CREATE DATABASE " + name)
@@ -141,6 +141,21 @@ func oneSnapshot(d database) {
 	d.want(fmt.Sprint((<-s.batches).Column(0)), nil, "[1]")
 }
 
+func attachedPartition(d database) {
+	d.exec(large + "; CREATE TABLE loaded (LIKE t); INSERT INTO loaded VALUES (100000)")
+	for _, test := range []struct{ change, want string }{
+		{"CREATE TABLE empty (LIKE t); ALTER TABLE t ATTACH PARTITION empty FOR VALUES FROM (-9) TO (0)", "5000 12502500"},
+		{"ALTER TABLE t ATTACH PARTITION loaded FOR VALUES FROM (99999) TO (MAXVALUE)", "a partition was attached"},
+	} {
+		got, err := d.sum(d.open("table=t"), nil, nil, func(batch int) {
+			if batch == 0 {
+				d.exec(test.change)
+			}
+		})
+		d.want(got, err, test.want)
+	}
+}
+
 // waitingAlter lets a statement wait for the first connection's lock before another connection asks for its own.
 func waitingAlter(d database) {
 	d.exec(large)
@@ -176,6 +191,8 @@ func oddValues(d database) {
 	d.want(got, err, "read-only transaction")
 	_, err = Open(d.Context(), nil, jobspec.PostgresInput{URL: d.url, Query: "SELECT 1) q; COMMIT; DROP SEQUENCE s; SELECT (1"})
 	d.want("", err, "multiple commands")
+	_, err = Open(d.Context(), nil, jobspec.PostgresInput{URL: d.url, Query: "SELECT 1 WHERE 2 = $1"})
+	d.want("", err, "the parameter $1")
 }
 
 // lateCommits commits a row after a job has noted a greater value.
@@ -190,7 +207,7 @@ func lateCommits(d database) {
 		d.exec("TRUNCATE t RESTART IDENTITY")
 		late := d.connect()
 		late.exec(test.before)
-		d.exec("INSERT INTO t VALUES (2)")
+		d.exec("INSERT INTO t VALUES (setval('t_id_seq', 2))")
 		cursor, err := d.open(test.parameters).FindCursor(d.Context())
 		check(d.T, err)
 
@@ -220,6 +237,18 @@ func wrongCursors(d database) {
 		_, err := d.open(parameters).FindCursor(d.Context())
 		d.want("", err, want)
 	}
+}
+
+func rowAboveSequence(d database) {
+	d.exec("CREATE TABLE t (id serial); INSERT INTO t VALUES (DEFAULT), (999); CREATE USER guest PASSWORD 'a'; GRANT SELECT ON t TO guest")
+	_, err := d.open("table=t").FindCursor(d.Context())
+	d.want("", err, "setval('public.t_id_seq', 999)")
+
+	// The right to read the table is enough. The identity has the server's own, since OIDs repeat between servers.
+	var server string
+	check(d.T, d.conn.QueryRow(d.Context(), "SELECT system_identifier::text FROM pg_control_system()").Scan(&server))
+	cursor, err := d.open("table=t&user=guest&password=a").FindCursor(d.Context())
+	d.want(cursor.GetIdentity(), err, server)
 }
 
 // FuzzValues gives each type a hostile server's bytes.

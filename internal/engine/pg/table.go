@@ -84,6 +84,9 @@ func (t *Table) describe(ctx context.Context) ([]*column, error) {
 	if err != nil {
 		return nil, err
 	}
+	if len(described.ParamOIDs) > 0 { // it would get the value of a filter
+		return nil, processor.Fatal("%s has the parameter $1, which nothing sets: write its value into the query", t.Name())
+	}
 	var types, modifiers, tables, numbers []int64
 	var names []string
 	for _, f := range described.Fields {

@@ -127,7 +127,7 @@ func (in PostgresInput) Name() string {
 func (c *checker) postgresInput(at, text string, spec *pb.JobSpec) {
 	before, _ := cutQuery(text)
 	switch in := ParsePostgresInput(text); {
-	case hasPassword(before):
+	case hasPassword(before), strings.Contains(text, "&password="): // the query takes the parameters behind it
 		c.add(at, storesPassword, passwordAdvice)
 	case in.Table == "" && in.Query == "":
 		c.add(at, "names no table", postgresExample+", or ?query=SELECT …")

@@ -27,6 +27,18 @@ func TestPostgresPasswordsAreRefusedUnquoted(t *testing.T) {
 	}
 }
 
+func TestMisplacedPasswordsOfInputsAreRefusedUnquoted(t *testing.T) {
+	for job, want := range map[string]string{
+		"source: {files: ['postgres://db/x?query=TABLE t&password=secret']}":       "has a password",
+		"source: {files: [a]}\ntables: {'postgres://me:secret@db/x?table': users}": "a URL in place of a name",
+	} {
+		_, err := ParseJob([]byte(job+"\nstages: [{command: cat}]"), "job.yaml")
+		if said := fmt.Sprint(err); !strings.Contains(said, want) || strings.Contains(said, "secret") {
+			t.Errorf("%s: %s", job, said)
+		}
+	}
+}
+
 func TestParsePostgresInput(t *testing.T) {
 	const url = "postgres://me@db:5432/x"
 	for parameters, want := range map[string]PostgresInput{

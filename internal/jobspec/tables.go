@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -49,6 +50,10 @@ func (c *checker) tables(spec *pb.JobSpec) {
 	}
 	names := slices.Sorted(maps.Keys(spec.GetTables()))
 	for i, name := range names {
+		if location.IsURL(name) { // a flag's URL was cut at its first =, and may have a password
+			c.add("tables", "has a URL in place of a name", "put a name before it, as in users=URL")
+			continue
+		}
 		at := join("tables", name)
 		if path := spec.GetTables()[name]; IsPostgres(path) {
 			c.postgresInput(at, path, spec)

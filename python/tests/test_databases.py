@@ -20,3 +20,10 @@ def test_other_databases_are_refused():
     for conn in ["mysql://db/shop", lambda: None]:
         with pytest.raises(TypeError, match="read_splits"):
             mill.read_sql("SELECT 1", conn)
+
+
+@pytest.mark.parametrize("conn", ["postgres://me:secret@db/shop", "postgres://db/shop?password=secret"])
+def test_a_dataset_does_not_show_a_password(conn):
+    shown = repr(mill.read_sql("orders", conn))
+    assert "secret" not in shown
+    assert "db/shop" in shown

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import operator
 import os
+import re
 from collections.abc import Callable, Generator, Sequence
 from typing import IO, TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from ._job import Options, Run
 
 _SHOWN_SOURCES = 3
+_PASSWORD = r"(?<=://)[^/:]*:[^\s?]*(?=@)|(?<=[?&]password=)[^\s&']+"  # in a URL
 _RECORDS_AT_ONCE = 256  # their objects fit into the CPU's cache
 
 
@@ -82,7 +84,7 @@ class Dataset(Verbs):
         if sources := self._pipeline.sources:
             more = ", …" if len(sources) > _SHOWN_SOURCES else ""
             steps.insert(0, f"read({', '.join(map(repr, sources[:_SHOWN_SOURCES]))}{more})")
-        return f"<Dataset {'.'.join(steps)}; head(), to_pandas() or write() runs it>"
+        return f"<Dataset {re.sub(_PASSWORD, '…', '.'.join(steps))}; head(), to_pandas() or write() runs it>"
 
     if not TYPE_CHECKING:  # a type checker would accept every name
 

@@ -3,7 +3,11 @@ package jobflags
 import (
 	"context"
 	"fmt"
+	"os"
+	"regexp"
+	"strconv"
 	"strings"
+	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
@@ -36,4 +40,32 @@ func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 		}
 	}
 	return nil
+}
+
+// numberRange matches a range such as {000..099}, with which WebDataset names its shards.
+var numberRange = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(.*)\{(\d{1,9})\.\.(\d{1,9})\}(.*)$`) })
+
+// withRanges expands a quoted range in each path, as a shell would. A path that exists stays as it is.
+func withRanges(paths []string) (all []string) {
+	const most = 100_000
+	for _, path := range paths {
+		var found []string
+		if strings.Contains(path, "..") && !jobspec.IsPostgres(path) {
+			found = numberRange().FindStringSubmatch(path)
+		}
+		if found == nil {
+			all = append(all, path)
+			continue
+		}
+		first, _ := strconv.Atoi(found[2])
+		last, _ := strconv.Atoi(found[3])
+		if _, err := os.Lstat(path); err == nil || last < first || last-first >= most {
+			all = append(all, path)
+			continue
+		}
+		for n := first; n <= last; n++ {
+			all = append(all, fmt.Sprintf("%s%0*d%s", found[1], len(found[2]), n, found[4]))
+		}
+	}
+	return all
 }

@@ -72,7 +72,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if len(args)+len(lists) > 0 {
 		// The arguments replace the job file's input. The file's format options still apply.
 		s := ensureSource(spec)
-		s.Files, s.Stdin, s.Records, s.Range, s.Lists = args, false, nil, nil, lists
+		s.Files, s.Stdin, s.Records, s.Range, s.Lists = withRanges(args), false, nil, nil, lists
 		f.namesTopic = s.Kafka == nil && slices.ContainsFunc(args, isKafka)
 		if err := takeTopics(spec); err != nil {
 			return nil, err
@@ -86,7 +86,7 @@ func (f *Flags) ParseInput(paths []string) (*Job, error) {
 	if slices.ContainsFunc(paths, isKafka) {
 		return nil, errors.New("this command reads only files: to look at a topic, use millrace run --until now 'FROM input LIMIT 10' kafka://host:9092/topic")
 	}
-	return f.finish(&Job{Spec: queryOver(paths, "FROM input")})
+	return f.finish(&Job{Spec: queryOver(withRanges(paths), "FROM input")})
 }
 
 // finish applies the flags to a job, fills in what workers can't know, and validates the job.

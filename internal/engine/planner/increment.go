@@ -206,8 +206,7 @@ type growingListing struct {
 func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Options) (*growingListing, error) {
 	var brokenLinks, misnamed []string
 	o.Growing, o.BrokenLink = true, func(path string) { brokenLinks = append(brokenLinks, path) }
-	o.NoMembers = "--incremental"
-	files, err := source.ListNames(ctx, src, o)
+	src, files, err := listArchivesWhole(ctx, src, o)
 	if err != nil {
 		return nil, err
 	}
@@ -229,6 +228,20 @@ func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Opti
 		return nil, err
 	}
 	return l, o.Measure(ctx, l.files)
+}
+
+// listArchivesWhole is source.ListNames, but gives archives in place of their members, because a bookmark knows only
+// files. It also returns the source that names what it has listed.
+func listArchivesWhole(ctx context.Context, src *pb.Source, o source.Options) (*pb.Source, []*workpb.Fragment, error) {
+	if packed := source.Packed(src); packed != nil && o.NoMembers == "" {
+		files, err := source.ListNames(ctx, packed, o)
+		if _, areArchives := source.MembersIn(src, files); err != nil || areArchives {
+			return packed, files, err
+		}
+	}
+	o.NoMembers = cmp.Or(o.NoMembers, "--incremental with several paths, or with folders among the archives,")
+	files, err := source.ListNames(ctx, src, o)
+	return src, files, err
 }
 
 // checkInputsExist fails if a local input is missing, because a misspelled name or a lost mount would otherwise

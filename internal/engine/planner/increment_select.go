@@ -10,6 +10,7 @@ import (
 	"strconv"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
@@ -103,7 +104,7 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 			return nil, err
 		}
 	}
-	if err := s.bookmark.Read(ctx, filesPart, s.known); err != nil {
+	if err := cmp.Or(s.defineMembers(), s.bookmark.Read(ctx, filesPart, s.known)); err != nil {
 		return nil, err
 	}
 	if err := s.checkInputsExist(n.listing, s.known); err != nil {
@@ -129,6 +130,19 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 		s.files = append(s.files, &candidate{File: f, Match: compared.Matches[i], index: i, fragment: files[i], end: f.Size})
 	}
 	return compared, nil
+}
+
+// defineMembers refuses a job that names other members than the earlier runs, since it won't open their archives again.
+func (s *selector) defineMembers() error {
+	files := s.increment.listing.files
+	if !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return source.IsArchive(f.GetPath()) }) {
+		return nil
+	}
+	members, areArchives := source.MembersIn(s.spec.GetSource(), files)
+	if !areArchives {
+		members = ""
+	}
+	return s.define("the choice of the archives' members", hashOf(wrapperspb.String(members)))
 }
 
 // matchRecompressed treats a new file as changed if a file with the same name and another compression has just

@@ -140,6 +140,7 @@ func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 	if l, _ := p.lakes.find(ctx, src, p.source); l != nil || len(src.GetLists()) > 0 { // readInput has seen the error
 		return nil, cmp.Or(p.readSource(ctx), p.countLakeRows(ctx))
 	}
+	p.source.NoMembers = "--incremental with --each-line"
 	listing, err := p.listGrowing(ctx, src, p.source)
 	if err == nil {
 		err = p.checkInputsExist(listing, nil)

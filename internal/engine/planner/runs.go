@@ -92,13 +92,17 @@ func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) 
 	src, options := p.sourceToSniff(), p.source
 	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES || src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramOnSource(p.spec)
 	isOther := func(f *workpb.Fragment) bool { return f.GetMember() != nil || !source.IsArchive(f.GetPath()) }
-	if takesArchives || len(files) == 0 || slices.ContainsFunc(files, isOther) {
+	members, isNamed := source.MembersIn(src, files)
+	if isNamed = isNamed && p.increment != nil; !isNamed { // otherwise see listArchivesWhole
+		members = ""
+	}
+	if takesArchives && !isNamed || len(files) == 0 || slices.ContainsFunc(files, isOther) {
 		return files, nil
 	}
-	if p.increment != nil {
-		options.NoMembers = "--incremental"
+	if p.increment != nil && p.hasFilePerInput() {
+		options.NoMembers = "--incremental with --output-name"
 	}
-	return source.Members(ctx, src, files, "", options)
+	return source.Members(ctx, src, files, members, options)
 }
 
 // detectMedia sets readsMedia, given all listed files. A program gets the bytes of such files as they are.

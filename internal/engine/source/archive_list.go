@@ -46,6 +46,32 @@ type inArchive struct {
 	members  string // empty for all
 }
 
+// names reports whether a listed file is one of the archives, and not a file in a folder with such a name.
+func (way inArchive) names(f *workpb.Fragment) bool {
+	last := location.Base(way.archives)
+	return location.Base(f.GetPath()) == last || doublestar.MatchUnvalidated(last, location.Base(f.GetPath()))
+}
+
+// Packed returns a source that names the archives into which a source's only entry reaches; nil for other sources.
+func Packed(src *pb.Source) *pb.Source {
+	if len(src.GetFiles()) != 1 || !mayReachIntoArchive(src.GetFiles()[0]) {
+		return nil
+	}
+	packed := proto.CloneOf(src)
+	packed.Files[0] = archivesIn(src.GetFiles()[0])[0].archives
+	return packed
+}
+
+// MembersIn returns the name or pattern that a source has for the members of some files of Packed. It returns false
+// unless all are such archives.
+func MembersIn(src *pb.Source, files []*workpb.Fragment) (name string, ok bool) {
+	if Packed(src) == nil {
+		return "", false
+	}
+	way := archivesIn(src.GetFiles()[0])[0]
+	return way.members, !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return !way.names(f) })
+}
+
 // archivesIn returns the ways in which an entry may reach into archives. A folder may be named like an archive.
 func archivesIn(entry string) (ways []inArchive) {
 	start := len(entry) - len(location.Of(entry).Key)
@@ -90,11 +116,7 @@ func listEntry(ctx context.Context, one *pb.Source, o Options) ([]*workpb.Fragme
 	quiet := o
 	quiet.Note = nil
 	for _, way := range archivesIn(entry) {
-		last := location.Base(way.archives)
-		isNamed := func(f *workpb.Fragment) bool {
-			return location.Base(f.GetPath()) == last || doublestar.MatchUnvalidated(last, location.Base(f.GetPath()))
-		}
-		isPattern := hasMeta(way.archives)
+		isNamed, isPattern := way.names, hasMeta(way.archives)
 		if way.members == "" && (isPattern || len(list) == 1) { // a local listing ignores the final slash
 			list = slices.DeleteFunc(list, isNamed)
 		}

@@ -349,7 +349,7 @@ func pathHint(entry string) string {
 	case strings.HasPrefix(entry, "~/"):
 		return ` (~ is not expanded: write the full path, or "$HOME/…" in a shell)`
 	case strings.Contains(entry, "{0") && strings.Contains(entry, ".."):
-		return " (only a shell expands a range such as {000..099}: leave out the quotes, or write *)"
+		return " (one range such as {000..099} is expanded in an argument of the command, and none elsewhere: write *)"
 	}
 	return ""
 }

@@ -87,7 +87,6 @@ func TestArchivesGiveTheAnswersOfTheirFiles(t *testing.T) {
 	u.prints("path\nonly.zip\n", "run", "--format", "files", "SELECT path FROM input", "only.zip")
 	u.prints("only.zip\n", "run", "--command", "echo {}", "only.zip")
 	u.refused("sparse file", "run", "FROM 'sparse.tar'")
-	u.refused("--incremental can't read the members", "run", "FROM input", "only.zip", "--incremental", "-o", "new/")
 	u.refused("--follow can't read the members", "run", "FROM input", "only.zip/a.csv", "--follow")
 }
 
@@ -202,4 +201,35 @@ class Classify:
 		u.refused(text, "run", query, "--output-format", "webdataset")
 	}
 	u.refused("use --incremental", "run", "--format", "webdataset", "--follow", "FROM input", "shards/00.tar")
+}
+
+func TestNewArchivesAreReadOnce(t *testing.T) {
+	s := shop{user: newUser(t)}
+	deliver := func(name string, id int) {
+		s.write("a.csv", fmt.Sprintf("id\n%d\n", id))
+		s.write("README.txt", "about\n")
+		s.check(os.MkdirAll(s.path("drops"), 0o755))
+		s.python("import sys, zipfile\nwith zipfile.ZipFile(sys.argv[1] + '.zip', 'w') as z: z.write('a.csv'); z.write('README.txt')", "drops/"+name)
+		s.succeed(s.program("tar", "czf", "drops/"+name+".tar.gz", "a.csv"))
+	}
+	jobs := map[string][]string{
+		"named/": {"FROM input", "drops/*.zip/*.csv"}, "queried/": {"FROM 'drops/*.zip/a.csv'"}, "all/": {"FROM input", "drops/*.tar.gz"},
+	}
+	run := func(output string) []string {
+		return append([]string{"run", "--incremental", "-o", output}, jobs[output]...)
+	}
+	for i, want := range []string{"0", "0 1"} {
+		deliver(fmt.Sprint(i), i)
+		for output := range jobs {
+			s.millrace(run(output)...)
+			s.millrace(run(output)...)
+			s.gives(want, "run", "FROM input", output)
+		}
+	}
+	s.gives("0 1", "run", "FROM input", "drops/{0..1}.tar.gz")
+	s.refused("members has changed", "run", "--incremental", "-o", "named/", "FROM input", "drops/*.zip/*.txt")
+	s.refused("can't read the members", "run", "--incremental", "-o", "each/", "--output-name", "{dir}/{stem}", "--command", "cat", "drops/*.zip/*.csv")
+	deliver("0", 22)
+	s.refused("has changed", run("named/")...)
+	s.gives("0 1", "run", "FROM input", "named")
 }

@@ -68,6 +68,9 @@ type Summary struct {
 	Stddev *float64 `json:"stddev"`
 }
 
+// postgres is the Format of a table in PostgreSQL, which has no files.
+const postgres = "postgres"
+
 // New describes an input from the plan of the query FROM input. The parameter bytes is the size of all
 // files, of which the plan shows only the first.
 func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
@@ -86,6 +89,9 @@ func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 		if plan.GetFragments()[0].GetPath() == "" {
 			in.Files = 0
 		}
+	}
+	if files := plan.GetFragments(); len(files) > 0 && files[0].GetPostgres() != nil {
+		in.Format, in.Files = postgres, 0
 	}
 	if plan.GetFormat() == pb.Format_FORMAT_CSV {
 		in.CSV = dialectOf(plan.GetCsv())

@@ -23,7 +23,9 @@ const (
 // WriteHead writes what is known before the data is read: the files, their format and their columns.
 func (in *Input) WriteHead(to io.Writer) error {
 	var b strings.Builder
-	writeLabelled(&b, "files", view.Grouped(in.Files)+" ("+view.Size(in.Bytes)+")")
+	if in.Format != postgres {
+		writeLabelled(&b, "files", view.Grouped(in.Files)+" ("+view.Size(in.Bytes)+")")
+	}
 	format := in.Format
 	if len(in.Compression) > 0 {
 		format += ", compressed with " + strings.Join(in.Compression, " and ")

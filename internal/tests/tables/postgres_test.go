@@ -134,6 +134,9 @@ func (c client) steps() {
 	c.gives("100", "run", "--command", "wc -l", "--sql", "SELECT line::INT - 1 AS n FROM input", c.table("orders"))
 	c.gives("0 1 2 3 4 5", "run", "--each-line", "--command", "echo {shop}", "--sql", "FROM input ORDER BY ALL", c.table("shops"))
 
+	if got := c.millrace("describe", c.table("orders")); !strings.HasPrefix(got, "format   postgres\n") {
+		c.Errorf("describe prints\n%s", got)
+	}
 	c.refused("has no table or view order:", "run", "FROM input", c.table("order"))
 	c.refused("has a password", "run", "FROM input", "postgres://me:secret@db/shop?table=t")
 	c.refused("PGPASSWORD", "run", "FROM 'postgres://me:secret@db/shop?table=t'")

@@ -10,7 +10,7 @@ def query(sql):
 
 def read_range(ids, columns):
     for row in query(f"SELECT {', '.join(columns)} FROM orders WHERE id BETWEEN {ids[0]} AND {ids[1]}"):
-        yield dict(zip(columns, row))
+        yield dict(zip(columns, row, strict=True))
 
 [(low, high)] = query("SELECT coalesce(min(id), 0), coalesce(max(id), 0) FROM orders")
 ranges = [(first, first + 99_999) for first in range(low, high + 1, 100_000)]

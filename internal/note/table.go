@@ -283,7 +283,7 @@ var (
 		"later runs read the rows of $table whose $column is $range: they don't see deleted rows, $unseen")
 	CursorFell = row("cursor_fell", Warning,
 		"earlier runs have read $table up to $column = $value, but it now has only smaller values: new rows below that value are not read; "+
-			"if the database was restored from a backup, run once with $1"+rebuilds, deleting(option("overwrite", "true")))
+			"if the database was restored from a backup, choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	WaitingForTransactions = row("waiting_for_transactions", Notice,
 		"waiting up to $limit for open transactions in PostgreSQL, which may still add rows to $table: $transactions")
 	NotOnlyAppended = row("not_only_appended", Error,

@@ -59,7 +59,7 @@ func TestEveryFormat(t *testing.T) {
 					t.Errorf("foreignFormats still refuses it as %s", foreign.name)
 				}
 			}
-			if row.InputOnly || formats.Lake(row) {
+			if row.InputOnly || len(row.Extensions) == 0 { // tables and shards hold no arbitrary records, and have their own tests
 				return
 			}
 			content := twoWords(t, f)

@@ -18,7 +18,7 @@ import (
 const guides = "../../docs/guides/"
 
 // serverGuides need a cluster manager or a broker, and have tests of their own.
-var serverGuides = []string{"ssh.md", "slurm.md", "kafka.md"}
+var serverGuides = []string{"ssh.md", "slurm.md", "kafka.md", "postgres.md"}
 
 // guideStep is a command of a guide, with the machine in its prompt and its output.
 type guideStep struct{ machine, command, output string }

@@ -4,7 +4,9 @@ package tables
 
 import (
 	"errors"
+	"fmt"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -33,7 +35,7 @@ func TestPostgresAsInput(t *testing.T) {
 	url := "postgres://postgres@" + server.Address + "/"
 	for name, test := range map[string]func(client){
 		"types": client.types, "filters": client.filters, "steps": client.steps, "retried": client.retriedCopy,
-		"incremental": client.newRows, "cluster": client.killedWorker,
+		"incremental": client.newRows, "cluster": client.killedWorker, "guide": client.guide,
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := client{shop{user: newUser(t)}, server.Address, url + "postgres"}
@@ -143,6 +145,20 @@ func (c client) steps() {
 	c.refused("a stream can't read", "run", "--follow", "FROM input", c.table("orders"))
 	c.refused("has no files", "run", "--command", "wc -c {}", c.table("orders"))
 	c.refused("can't get it beside its input", "run", "--table", "t="+c.table("orders"), "--command", "cat", "shops.csv")
+}
+
+// guide runs the guide's jobs, each block in a folder of its own.
+func (c client) guide() {
+	c.psql(`CREATE TABLE orders (id serial, note text, updated_at timestamptz NOT NULL DEFAULT now()); INSERT INTO orders (note) VALUES ('a gift');
+		CREATE TABLE users AS SELECT 1 AS user_id, 'AT' AS country; CREATE SCHEMA reports`)
+	page, err := os.ReadFile("../../../docs/guides/postgres.md")
+	c.check(err)
+	text := strings.NewReplacer("postgres://me@db/shop", c.url, "postgres://me@reports/shop?table=", c.table("reports."), "\nmillrace run", "\n$0 run").Replace(string(page))
+	for i, block := range regexp.MustCompile("(?s)```sh\n(\\$0 run.*?)```").FindAllStringSubmatch(text, -1) {
+		c.write(fmt.Sprint(i, "/clicks/a.json"), `{"user_id": 1}`)
+		c.succeed(c.program("sh", "-ec", fmt.Sprint("cd ", i, "\n", block[1]), c.command().Path))
+	}
+	c.agrees("SELECT id, note FROM orders", "run", "SELECT id, note FROM input", c.table("reports.orders"))
 }
 
 // retriedCopy changes a table between a job and its retry.

@@ -140,7 +140,7 @@ func TestGuidesAsWritten(t *testing.T) {
 // needToolsOf skips the test if the steps use a tool that is not installed.
 func needToolsOf(t *testing.T, steps []guideStep) {
 	for _, s := range steps {
-		for _, tool := range regexp.MustCompile(`\b(curl|jq)\b`).FindAllString(s.command, -1) {
+		for _, tool := range regexp.MustCompile(`\b(curl|jq|ffmpeg)\b`).FindAllString(s.command, -1) {
 			needTool(t, tool, "Debian's "+tool)
 		}
 		if strings.Contains(s.command, "embed.py") {

@@ -13,7 +13,14 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", "python/README.md", "docs/guides/python-package.md", "docs/guides/sources.md"]
+    "page",
+    [
+        "README.md",
+        "python/README.md",
+        "docs/guides/python-package.md",
+        "docs/guides/ray-data.md",
+        "docs/guides/sources.md",
+    ],
 )
 def test_page_as_written(page: str, cluster: Cluster, tmp_path: Path) -> None:
     text = (ROOT / page).read_text()

@@ -16,7 +16,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/protocol"
@@ -196,7 +195,7 @@ func (h *hostile) attach() {
 	e := wire.Attached(roundTrip(h.t, a))
 	h.active = &session{
 		worker: e.Worker, number: e.Session, end: func(error) {},
-		box: outbox.New(1000), known: make(knownJobs),
+		box: newOutbox(1000), known: make(knownJobs),
 	}
 	h.leader.attach(h.active, e)
 }

@@ -17,7 +17,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/protocol"
@@ -45,7 +44,7 @@ type session struct {
 	worker plan.WorkerID
 	number plan.SessionID
 	end    func(error) // ends the stream with an error
-	box    *outbox.Box
+	box    *outbox
 	intro  workerIntro
 
 	sealer   sealer
@@ -109,7 +108,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	defer cancel(nil)
 	s := &session{
 		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, sealer: l.c.sealer(ctx, a.GetWorker()),
-		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
+		box: newOutbox(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
 	}
 	l.dropUnsealed(s, first)
 	e, jobs := wire.Attached(a), a.GetJobs()

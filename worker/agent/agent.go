@@ -19,7 +19,6 @@ import (
 	"github.com/millrace/millrace/internal/awake"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
-	"github.com/millrace/millrace/internal/engine/processors/command/pool"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/temp"
@@ -59,7 +58,7 @@ type Agent struct {
 	derived derive.Memo // recently planned queries
 	box     *box.Box    // the sandbox for programs; nil if they run as the worker's user
 
-	processes *pool.Pool
+	processes *processPool
 	pythons   map[string]python.Environment // by name
 
 	link     *link                // nil before the first connection

@@ -16,7 +16,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/printed"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
-	"github.com/millrace/millrace/internal/engine/processors/command/pool"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
@@ -37,7 +36,7 @@ func (a *Agent) makeRunner() {
 	if c.WarmSQL {
 		a.engine.Warm()
 	}
-	a.processes = pool.New(c.Slots, c.GPUs)
+	a.processes = newProcessPool(c.Slots, c.GPUs)
 	maxCopyBytes := c.TempBytes
 	if c.SingleUser { // `run` has no flag that raises the limit
 		maxCopyBytes = 0

@@ -1,7 +1,4 @@
-// Package pool keeps a worker's processes within its slots and GPUs. It gives a batch an idle process of
-// its step on the lease's GPUs, and ends idle processes whose room is needed. The coordinator chooses the
-// GPUs, and package command starts the processes.
-package pool
+package agent
 
 import (
 	"context"
@@ -19,8 +16,10 @@ import (
 // staleAfter is the idle time after which a process gives its memory to any batch of another job.
 const staleAfter = 30 * time.Second
 
-// Pool has the processes of one worker. It is safe for concurrent use.
-type Pool struct {
+// processPool keeps a worker's processes within its slots and GPUs. It gives a batch an idle process of
+// its step on the lease's GPUs, and ends idle processes whose room is needed. The coordinator chooses the
+// GPUs, and package command starts the processes. A processPool is safe for concurrent use.
+type processPool struct {
 	slots int
 	gpus  []string
 
@@ -32,7 +31,7 @@ type Pool struct {
 // process is an instance of a step that runs one batch at a time, or whose batches share a process.
 type process struct {
 	processor.Step
-	of      *step
+	of      *pooledStep
 	lease   needs.Devices // the GPUs of its leases, which may be for other steps
 	batches int           // running ones
 	used    time.Time
@@ -41,16 +40,16 @@ type process struct {
 
 func (x *process) idle() bool { return x.batches == 0 && !x.ending }
 
-// New makes the pool of a worker with some slots, and GPUs by name.
-func New(slots int, gpus []string) *Pool {
-	p := &Pool{slots: slots, gpus: gpus}
+// newProcessPool makes the pool of a worker with some slots, and GPUs by name.
+func newProcessPool(slots int, gpus []string) *processPool {
+	p := &processPool{slots: slots, gpus: gpus}
 	p.changed.L = &p.mu
 	return p
 }
 
-// step is a program or a Python function of a stage.
-type step struct {
-	pool   *Pool
+// pooledStep is a program or a Python function of a stage.
+type pooledStep struct {
+	pool   *processPool
 	job    *workpb.JobContext
 	cpus   int
 	share  needs.Share
@@ -60,8 +59,8 @@ type step struct {
 }
 
 // Step returns the processor for a step of a job's stage. It calls makeStep for each process.
-func (p *Pool) Step(job *workpb.JobContext, planned *workpb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
-	s := &step{pool: p, job: job, cpus: int(planned.GetNeeds().GetCpus()), share: needs.Share(planned.GetNeeds().GetMilliGpus()), make: makeStep}
+func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
+	s := &pooledStep{pool: p, job: job, cpus: int(planned.GetNeeds().GetCpus()), share: needs.Share(planned.GetNeeds().GetMilliGpus()), make: makeStep}
 	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
 		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
 	}
@@ -72,7 +71,7 @@ func (p *Pool) Step(job *workpb.JobContext, planned *workpb.Step, makeStep func(
 }
 
 // Run runs a batch in a process of the step.
-func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
 	if s.cpus > 0 || !a.OnlyBatch { // a stage's only batch may have got all slots
 		own.Threads = min(max(s.cpus, 1), s.pool.slots)
@@ -92,7 +91,7 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 
 // acquire finds a process for an attempt, or makes room for a new one. It waits while a GPU is full: the
 // coordinator leases the GPU again as soon as it has revoked a lease, whose process takes time to end.
-func (s *step) acquire(ctx context.Context, a *processor.Attempt) (*process, error) {
+func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*process, error) {
 	p := s.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -119,7 +118,7 @@ func (s *step) acquire(ctx context.Context, a *processor.Attempt) (*process, err
 
 // inTheWay returns an idle process that must end before the step starts a new one, or nil. It also
 // reports whether one of the lease's GPUs lacks room.
-func (s *step) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
+func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
 	var used needs.Usage
 	slots := s.slots
 	for _, x := range s.pool.processes {
@@ -143,7 +142,7 @@ func (s *step) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
 }
 
 // worksWith reports whether a process serves the same leases as the step, or another stage of its pipeline.
-func (s *step) worksWith(x *process, lease needs.Devices) bool {
+func (s *pooledStep) worksWith(x *process, lease needs.Devices) bool {
 	if x.of.job == s.job {
 		return x.lease == lease
 	}
@@ -152,13 +151,13 @@ func (s *step) worksWith(x *process, lease needs.Devices) bool {
 }
 
 // spares reports whether an idle process probably belongs to a running lease.
-func (s *step) spares(x *process) bool { return x.of.job == s.job || x.of.streams() }
+func (s *pooledStep) spares(x *process) bool { return x.of.job == s.job || x.of.streams() }
 
 // streams reports whether the step is a stream's, which holds its slot also while no records come.
-func (s *step) streams() bool { return s.job.GetStage().GetCut().GetSerial() }
+func (s *pooledStep) streams() bool { return s.job.GetStage().GetCut().GetSerial() }
 
 // wait waits for a change, or for the end of ctx. The caller holds the mutex.
-func (p *Pool) wait(ctx context.Context) {
+func (p *processPool) wait(ctx context.Context) {
 	defer context.AfterFunc(ctx, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
@@ -167,7 +166,7 @@ func (p *Pool) wait(ctx context.Context) {
 	p.changed.Wait()
 }
 
-func (p *Pool) release(x *process) {
+func (p *processPool) release(x *process) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	x.batches, x.used = x.batches-1, time.Now()
@@ -177,7 +176,7 @@ func (p *Pool) release(x *process) {
 
 // end ends the idle processes that match, all at once. The caller holds the mutex, which end releases
 // while it waits.
-func (p *Pool) end(match func(*process) bool) {
+func (p *processPool) end(match func(*process) bool) {
 	var ended []*process
 	for _, x := range p.processes {
 		if x.idle() && match(x) {
@@ -203,7 +202,7 @@ func (p *Pool) end(match func(*process) bool) {
 }
 
 // EndStale ends the long idle processes of other jobs, such as paused ones, before a job's batch starts.
-func (p *Pool) EndStale(job uint64, now time.Time) {
+func (p *processPool) EndStale(job uint64, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.end(func(x *process) bool {
@@ -212,7 +211,7 @@ func (p *Pool) EndStale(job uint64, now time.Time) {
 }
 
 // Close ends the step's processes.
-func (s *step) Close() error {
+func (s *pooledStep) Close() error {
 	p := s.pool
 	p.mu.Lock()
 	defer p.mu.Unlock()

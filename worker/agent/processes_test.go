@@ -1,4 +1,4 @@
-package pool
+package agent
 
 import (
 	"context"
@@ -13,39 +13,39 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// worker records the starts and ends of a pool's processes.
-type worker struct {
+// poolWatcher records the starts and ends of a pool's processes.
+type poolWatcher struct {
 	*testing.T
-	pool   *Pool
+	pool   *processPool
 	events []string
 }
 
-// fake is a process whose batch lasts as long as its attempt's Last.
-type fake struct{ ended func() }
+// fakeProcess is a process whose batch lasts as long as its attempt's Last.
+type fakeProcess struct{ ended func() }
 
-func (fake) Run(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
+func (fakeProcess) Run(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
 	a.Last()
 	return nil
 }
 
-func (f fake) Close() error { f.ended(); return nil }
+func (f fakeProcess) Close() error { f.ended(); return nil }
 
-func (w *worker) step(job uint64, milliGPUs uint32) processor.Step {
+func (w *poolWatcher) step(job uint64, milliGPUs uint32) processor.Step {
 	planned := &workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}, Needs: &workpb.Needs{MilliGpus: milliGPUs}}
 	return w.pool.Step(&workpb.JobContext{Job: job, Stage: &workpb.StagePlan{Steps: []*workpb.Step{planned}}}, planned, func(gpus []string) processor.Step {
 		name := fmt.Sprint(job, strings.Join(gpus, ""))
 		w.events = append(w.events, "+"+name)
-		return fake{func() { w.events = append(w.events, "-"+name) }}
+		return fakeProcess{func() { w.events = append(w.events, "-"+name) }}
 	})
 }
 
-func (w *worker) run(s processor.Step, gpus needs.Devices, meanwhile func()) {
+func (w *poolWatcher) run(s processor.Step, gpus needs.Devices, meanwhile func()) {
 	if err := s.Run(w.Context(), &processor.Attempt{LeasedGPUs: gpus, Last: meanwhile}, processor.Input{}, nil); err != nil {
 		w.Error(err)
 	}
 }
 
-func (w *worker) want(events string) {
+func (w *poolWatcher) want(events string) {
 	w.Helper()
 	if got := strings.Join(w.events, " "); got != events {
 		w.Errorf("got %q, want %q", got, events)
@@ -54,7 +54,7 @@ func (w *worker) want(events string) {
 }
 
 func TestProcessesStayWithinTheSlots(t *testing.T) {
-	w := &worker{T: t, pool: New(2, nil)}
+	w := &poolWatcher{T: t, pool: newProcessPool(2, nil)}
 	one, two, three := w.step(1, 0), w.step(2, 0), w.step(3, 0)
 	for _, s := range []processor.Step{one, two, one, two, one, three} {
 		w.run(s, 0, func() {})
@@ -68,7 +68,7 @@ func TestProcessesStayWithinTheSlots(t *testing.T) {
 
 func TestProcessHoldsItsGPU(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := &worker{T: t, pool: New(8, []string{"a", "b"})}
+		w := &poolWatcher{T: t, pool: newProcessPool(8, []string{"a", "b"})}
 		half, whole := w.step(1, 500), w.step(2, 1000)
 		w.run(half, 0b10, func() {})
 		w.run(half, 0b01, func() {

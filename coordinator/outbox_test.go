@@ -1,4 +1,4 @@
-package outbox
+package coordinator
 
 import (
 	"context"
@@ -14,11 +14,11 @@ import (
 )
 
 func TestQueuedOrdersShareOneMessage(t *testing.T) {
-	b := New(100)
-	put(t, b, &workpb.SessionResponse{Grants: leases(0, 2), Heartbeat: 3})
-	put(t, b, &workpb.SessionResponse{Grants: leases(2, 3), Acks: []*workpb.OutcomeAck{{}}, Heartbeat: 4})
-	put(t, b, &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(5), EndedJobs: []uint64{7}})
-	m := take(t, b)
+	b := newOutbox(100)
+	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 2), Heartbeat: 3})
+	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(2, 3), Acks: []*workpb.OutcomeAck{{}}, Heartbeat: 4})
+	putOrders(t, b, &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(5), EndedJobs: []uint64{7}})
+	m := takeOrders(t, b)
 	if got := leaseNumbers(m); !slices.Equal(got, []uint64{0, 1, 2}) || len(m.Acks) != 1 ||
 		m.Heartbeat != 4 || !m.Drain || m.DrainWithin.GetNanos() != 5 || !slices.Equal(m.EndedJobs, []uint64{7}) {
 		t.Fatalf("got %v, want all queued orders", m)
@@ -27,14 +27,14 @@ func TestQueuedOrdersShareOneMessage(t *testing.T) {
 
 func TestSingleOrderIsTakenAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := New(100)
+		b := newOutbox(100)
 		taken := make(chan *workpb.SessionResponse, 1)
 		go func() {
 			m, _ := b.Take(t.Context())
 			taken <- m
 		}()
 		synctest.Wait()
-		put(t, b, &workpb.SessionResponse{Grants: leases(0, 1)})
+		putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 1)})
 		synctest.Wait()
 		if len(taken) != 1 {
 			t.Fatal("a single lease is held back")
@@ -44,17 +44,17 @@ func TestSingleOrderIsTakenAtOnce(t *testing.T) {
 
 func TestManyGrantsAreSplitInOrder(t *testing.T) {
 	const n = 10_000
-	b := New(2 * n)
+	b := newOutbox(2 * n)
 	jobs := []*workpb.JobContext{{Digest: "a"}}
-	put(t, b, &workpb.SessionResponse{Jobs: jobs, Grants: leases(0, n), Heartbeat: 9, EndedJobs: []uint64{1}})
+	putOrders(t, b, &workpb.SessionResponse{Jobs: jobs, Grants: numberedLeases(0, n), Heartbeat: 9, EndedJobs: []uint64{1}})
 	var got []uint64
 	for i := 0; ; i++ {
-		m := take(t, b)
+		m := takeOrders(t, b)
 		got = append(got, leaseNumbers(m)...)
 		if first := i == 0; first != (m.Heartbeat == 9) || first != (len(m.Jobs) == 1) {
 			t.Fatalf("message %d: %d contexts, heartbeat %d", i, len(m.Jobs), m.Heartbeat)
 		}
-		if size := leaseSize(m.Grants[0]) * len(m.Grants); size > MessageBytes+leaseBytes {
+		if size := leaseSize(m.Grants[0]) * len(m.Grants); size > maxMessageBytes+leaseBytes {
 			t.Fatalf("message %d holds about %d bytes", i, size)
 		}
 		if len(m.EndedJobs) > 0 {
@@ -67,36 +67,36 @@ func TestManyGrantsAreSplitInOrder(t *testing.T) {
 }
 
 func TestSlowWorkerGetsErrSlow(t *testing.T) {
-	b := New(16)
-	put(t, b, &workpb.SessionResponse{Grants: leases(0, 100)})
-	if err := b.Put(&workpb.SessionResponse{Grants: leases(100, 101)}); !errors.Is(err, ErrSlow) {
-		t.Fatalf("Put over the limit: got %v, want ErrSlow", err)
+	b := newOutbox(16)
+	putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 100)})
+	if err := b.Put(&workpb.SessionResponse{Grants: numberedLeases(100, 101)}); !errors.Is(err, errSlowWorker) {
+		t.Fatalf("Put over the limit: got %v, want errSlowWorker", err)
 	}
-	if _, err := b.Take(t.Context()); !errors.Is(err, ErrSlow) {
-		t.Fatalf("Take: got %v, want ErrSlow", err)
+	if _, err := b.Take(t.Context()); !errors.Is(err, errSlowWorker) {
+		t.Fatalf("Take: got %v, want errSlowWorker", err)
 	}
 }
 
 func TestRetriedJobsCountTowardTheLimit(t *testing.T) {
-	b := New(16)
+	b := newOutbox(16)
 	for range 16 {
 		if b.Put(&workpb.SessionResponse{Jobs: []*workpb.JobContext{{Job: 1}}, EndedJobs: []uint64{1}}) != nil {
 			return
 		}
 	}
-	t.Error("32 items were queued, want ErrSlow after 16")
+	t.Error("32 items were queued, want errSlowWorker after 16")
 }
 
 func TestTakenItemsMakeRoom(t *testing.T) {
-	b := New(2)
+	b := newOutbox(2)
 	for range 10 {
-		put(t, b, &workpb.SessionResponse{Grants: leases(0, 2)})
-		take(t, b)
+		putOrders(t, b, &workpb.SessionResponse{Grants: numberedLeases(0, 2)})
+		takeOrders(t, b)
 	}
 }
 
 func TestTakeEndsWithItsContext(t *testing.T) {
-	b := New(2)
+	b := newOutbox(2)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := b.Take(ctx); !errors.Is(err, context.Canceled) {
@@ -106,22 +106,22 @@ func TestTakeEndsWithItsContext(t *testing.T) {
 
 // Otherwise the answers to heartbeats would add up until the worker seems slow.
 func TestQueuedHeartbeatsCountOnce(t *testing.T) {
-	b := New(16)
+	b := newOutbox(16)
 	for i := range uint64(1000) {
-		put(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 1})
-		put(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 2})
-		take(t, b)
+		putOrders(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 1})
+		putOrders(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 2})
+		takeOrders(t, b)
 	}
 }
 
-func put(t *testing.T, b *Box, m *workpb.SessionResponse) {
+func putOrders(t *testing.T, b *outbox, m *workpb.SessionResponse) {
 	t.Helper()
 	if err := b.Put(m); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func take(t *testing.T, b *Box) *workpb.SessionResponse {
+func takeOrders(t *testing.T, b *outbox) *workpb.SessionResponse {
 	t.Helper()
 	m, err := b.Take(t.Context())
 	if err != nil {
@@ -130,7 +130,7 @@ func take(t *testing.T, b *Box) *workpb.SessionResponse {
 	return m
 }
 
-func leases(from, to uint64) []*workpb.Lease {
+func numberedLeases(from, to uint64) []*workpb.Lease {
 	var ls []*workpb.Lease
 	for i := from; i < to; i++ {
 		ls = append(ls, &workpb.Lease{Fence: &workpb.Fence{Lease: i}, Context: fmt.Sprint("c", i)})
@@ -147,15 +147,15 @@ func leaseNumbers(m *workpb.SessionResponse) []uint64 {
 }
 
 func TestJobEndIsSentBeforeItsNewContext(t *testing.T) {
-	b := New(100)
+	b := newOutbox(100)
 	one, two := &workpb.JobContext{Job: 7, Digest: "one"}, &workpb.JobContext{Job: 7, Digest: "two"}
-	put(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{one}, Grants: leases(0, 1)})
-	put(t, b, &workpb.SessionResponse{EndedJobs: []uint64{7}})
-	put(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{two}, Grants: leases(1, 2)})
-	if m := take(t, b); len(m.Jobs) != 1 || m.Jobs[0] != one || len(m.EndedJobs) != 1 {
+	putOrders(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{one}, Grants: numberedLeases(0, 1)})
+	putOrders(t, b, &workpb.SessionResponse{EndedJobs: []uint64{7}})
+	putOrders(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{two}, Grants: numberedLeases(1, 2)})
+	if m := takeOrders(t, b); len(m.Jobs) != 1 || m.Jobs[0] != one || len(m.EndedJobs) != 1 {
 		t.Errorf("first message: got %v, want the old context and the job's end", m)
 	}
-	if m := take(t, b); len(m.Jobs) != 1 || m.Jobs[0] != two || len(m.EndedJobs) != 0 {
+	if m := takeOrders(t, b); len(m.Jobs) != 1 || m.Jobs[0] != two || len(m.EndedJobs) != 0 {
 		t.Errorf("second message: got %v, want the new context and no end", m)
 	}
 }

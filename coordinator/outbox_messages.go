@@ -1,4 +1,4 @@
-package outbox
+package coordinator
 
 import (
 	"cmp"
@@ -9,8 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// count returns the number of items in a message.
-func count(m *workpb.SessionResponse) int {
+// countItems returns the number of items in a message.
+func countItems(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
 	if n += len(m.HandOver); len(m.DropHeld) > 0 { // a stage may have more outputs than a queue has room
 		n++
@@ -21,16 +21,16 @@ func count(m *workpb.SessionResponse) int {
 	return n
 }
 
-// reopens reports whether a later message has the context of a job that m ends. The two can't be
+// reopensJob reports whether a later message has the context of a job that m ends. The two can't be
 // joined, because a worker handles a message's ended jobs last.
-func reopens(m, later *workpb.SessionResponse) bool {
+func reopensJob(m, later *workpb.SessionResponse) bool {
 	return len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *workpb.JobContext) bool {
 		return slices.Contains(m.EndedJobs, c.GetJob())
 	})
 }
 
-// join appends a later message to m.
-func join(m, later *workpb.SessionResponse) {
+// joinMessages appends a later message to m.
+func joinMessages(m, later *workpb.SessionResponse) {
 	if later.Attached != nil {
 		m.Attached = later.Attached
 	}
@@ -60,9 +60,9 @@ const (
 	splitBytes = 96
 )
 
-// split takes about room bytes off the front of a message. Contexts go before their grants, grants
+// splitMessage takes about room bytes off the front of a message. Contexts go before their grants, grants
 // before their revocations, and the ends of jobs last.
-func split(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) {
+func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) {
 	first = &workpb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
 	first.Warning, m.Warning = m.Warning, ""
@@ -70,19 +70,19 @@ func split(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) 
 	first.Permits, m.Permits = m.Permits, nil
 	first.EndedStages, m.EndedStages = m.EndedStages, nil
 	first.HandOver, m.HandOver = m.HandOver, nil
-	first.Acks, m.Acks = cut(&room, m.Acks, ackSize)
-	first.StoppedJobs, m.StoppedJobs = cut(&room, m.StoppedJobs, jobSize) // before the grants of a retry
-	first.Jobs, m.Jobs = cut(&room, m.Jobs, contextSize)
-	first.Grants, m.Grants = cut(&room, m.Grants, leaseSize)
-	first.Revokes, m.Revokes = cut(&room, m.Revokes, revokeSize)
-	first.EndedJobs, m.EndedJobs = cut(&room, m.EndedJobs, jobSize)
-	first.DropHeld, m.DropHeld = cut(&room, m.DropHeld, func(object string) int { return len(object) })
+	first.Acks, m.Acks = takeFront(&room, m.Acks, ackSize)
+	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize) // before the grants of a retry
+	first.Jobs, m.Jobs = takeFront(&room, m.Jobs, contextSize)
+	first.Grants, m.Grants = takeFront(&room, m.Grants, leaseSize)
+	first.Revokes, m.Revokes = takeFront(&room, m.Revokes, revokeSize)
+	first.EndedJobs, m.EndedJobs = takeFront(&room, m.EndedJobs, jobSize)
+	first.DropHeld, m.DropHeld = takeFront(&room, m.DropHeld, func(object string) int { return len(object) })
 	return first
 }
 
-// cut takes items from the front of a list while there is room. After a list is cut, no later list
+// takeFront takes items from the front of a list while there is room. After a list is cut, no later list
 // gets any.
-func cut[T any](room *int, list []T, size func(T) int) (first, rest []T) {
+func takeFront[T any](room *int, list []T, size func(T) int) (first, rest []T) {
 	for i := range list {
 		if *room <= 0 {
 			return list[:i:i], list[i:]

@@ -1,0 +1,89 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// errSlowWorker ends the session of a worker that doesn't read.
+var errSlowWorker = errors.New("outbox: the worker reads its messages too slowly")
+
+// maxMessageBytes is the approximate size limit of a message. It keeps the answers to heartbeats
+// prompt.
+const maxMessageBytes = 256 << 10
+
+// outbox collects the orders for one worker while the previous message is being written. A single
+// order leaves at once, and many orders share a message. One goroutine takes, and any may put.
+type outbox struct {
+	limit int
+
+	mu    sync.Mutex
+	queue []*workpb.SessionResponse // new orders join the last message
+	slow  bool                      // the limit was exceeded; never reset
+
+	signal chan struct{} // holds a token when Take should look again
+}
+
+// newOutbox returns an empty outbox. Put fails once more than limit items wait. One message may exceed the
+// limit, because a single step can produce it.
+func newOutbox(limit int) *outbox {
+	return &outbox{limit: limit, signal: make(chan struct{}, 1)}
+}
+
+// Put adds a message. The outbox owns it afterwards.
+func (b *outbox) Put(m *workpb.SessionResponse) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	select {
+	case b.signal <- struct{}{}:
+	default:
+	}
+	queued := 0
+	for _, waiting := range b.queue {
+		queued += countItems(waiting)
+	}
+	if b.slow = b.slow || queued > b.limit; b.slow {
+		return errSlowWorker
+	}
+	if n := len(b.queue); n > 0 && !reopensJob(b.queue[n-1], m) {
+		joinMessages(b.queue[n-1], m)
+	} else {
+		b.queue = append(b.queue, m)
+	}
+	return nil
+}
+
+// Take waits for the next message.
+func (b *outbox) Take(ctx context.Context) (*workpb.SessionResponse, error) {
+	for {
+		m, err := b.take()
+		if m != nil || err != nil {
+			return m, err
+		}
+		select {
+		case <-b.signal:
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+	}
+}
+
+func (b *outbox) take() (*workpb.SessionResponse, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.slow {
+		return nil, errSlowWorker
+	}
+	if len(b.queue) == 0 {
+		return nil, nil
+	}
+	m := splitMessage(b.queue[0], maxMessageBytes)
+	if countItems(b.queue[0]) == 0 {
+		b.queue = slices.Delete(b.queue, 0, 1)
+	}
+	return m, nil
+}

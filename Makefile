@@ -8,7 +8,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos sequences routines attacks tpc rounds buckets tables inputs pools streams alerts large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
+.PHONY: help build release image test skipped long race sim combos sequences routines attacks tpc rounds buckets tables inputs pools streams alerts large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -24,6 +24,9 @@ image: ## Build a container image without a daemon (IMAGE=name to push, BASE=ima
 
 test: ## Run the quick tests.
 	go test ./...
+
+skipped: ## Run the quick tests, and name those that they skip, above their package.
+	go test -v ./... | awk '/^ *--- SKIP|^SKIPPED|^ok|^FAIL/; /^FAIL/ {failed = 1} END {exit failed}'
 
 long: ## Run all tests, with clusters, servers (scripts/servers) and large sizes.
 	LONG_TESTS=1 go test -timeout 30m $$(go list ./... | $(CHOSEN))
@@ -54,10 +57,10 @@ routines: ## Compare 2,200 sequences of incremental runs with DuckDB, and find o
 	$(SEQUENCES) -run TestRoutinesOnACluster -lanes=2 -rapid.checks=100 | $(BRIEFLY)
 
 attacks: ## Try to read a file outside the data roots with 20,000 hostile SQL jobs.
-	go test ./internal/tests/attacks -v -jobs=20000 -timeout 0
+	go test ./internal/tests/attacks -run . -v -jobs=20000 -timeout 0
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
-	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | $(BRIEFLY)
+	GOGC=400 go test ./internal/tests/combos/tpc -run . -all -every-way -v -timeout 0 | $(BRIEFLY)
 
 rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
 	LONG_TESTS=1 go test ./internal/cli -run TestRandomIterations -iterations=100 -timeout 0

@@ -19,6 +19,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -34,9 +35,12 @@ type pkg struct {
 	Deps       []string
 }
 
+// goList runs the go command once for all tests, because it takes seconds.
+var goList = sync.OnceValues(exec.Command("go", "list", "-json=ImportPath,Doc,Name,GoFiles,Imports,Deps", "./...").Output)
+
 func list(t *testing.T) []pkg {
 	t.Helper()
-	out, err := exec.Command("go", "list", "-json=ImportPath,Doc,Name,GoFiles,Imports,Deps", "./...").Output()
+	out, err := goList()
 	if err != nil {
 		t.Fatalf("go list: %v", err)
 	}

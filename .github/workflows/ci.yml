@@ -66,5 +66,5 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version: "1.26"
-      # With CI set, a test fails if one of the tools from .ci/install is missing.
-      - run: env -u CI go test ./...
+      # With CI set, a test fails if one of the tools from .ci/install is missing. -run adds the slow tests.
+      - run: env -u CI go test -run . ./...

@@ -37,6 +37,7 @@ func TestMain(m *testing.M) {
 	}
 	flag.Parse()
 	if !longtest.Enabled() { // internal/cli has the quick tests of the command line
+		tellTerminal(skipNotice)
 		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
 		// go test hides that line unless it has -v, but shows this one as "[no tests to run]".
 		fmt.Println("testing: warning: no tests to run")
@@ -44,6 +45,19 @@ func TestMain(m *testing.M) {
 		return
 	}
 	os.Exit(buildAndRun(m))
+}
+
+// skipNotice says what `go test ./...` leaves out. This package shows it, because its quick result is never cached.
+const skipNotice = `Without LONG_TESTS=1, go test skips cmd/millrace, the tests that start the program (but for TestEndToEnd),
+those with servers or large sizes, and other slow ones. "make skipped" names them, and "make long" runs them.
+`
+
+// tellTerminal writes to the user's terminal, if there is one. go test hides what a passing package prints.
+func tellTerminal(text string) {
+	if terminal, err := os.OpenFile("/dev/tty", os.O_WRONLY, 0); err == nil {
+		fmt.Fprint(terminal, text)
+		terminal.Close()
+	}
 }
 
 func buildAndRun(m *testing.M) int {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -65,8 +66,16 @@ func newWorld(t *testing.T, files map[string]string) *world {
 	return newSerialWorld(t, files)
 }
 
-// newSerialWorld creates a world with the given files. The test fails if a process leaves temporary files.
+// newSerialWorld is like makeWorld, and also marks the test as slow. Together, the tests that start
+// processes take many minutes, so `go test ./...` runs only TestEndToEnd.
 func newSerialWorld(t *testing.T, files map[string]string) *world {
+	t.Helper()
+	longtest.SkipUnlessNamed(t)
+	return makeWorld(t, files)
+}
+
+// makeWorld creates a world with the given files. The test fails if a process leaves temporary files.
+func makeWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	w := &world{T: t, dir: awkward.Folder(t), temp: t.TempDir()}
 	for name, text := range files {

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/tests/corpus"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // detection is a detected table, and the outcome of reading its sample.
@@ -305,6 +306,7 @@ func TestDetectMeasurements(t *testing.T) {
 }
 
 func TestDetectWideTable(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	const width = 100_000
 	sample := Sample{[]byte(strings.Repeat("a,", width-1) + "a\n" + strings.Repeat("1\n", 100_000)), true}
 	table := DetectCSV([]Sample{sample}, Given{Dialect: Dialect{MaxRecord: 1 << 20, NullPadding: true}})

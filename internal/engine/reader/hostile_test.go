@@ -5,10 +5,13 @@ import (
 	"math/rand/v2"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // These texts take a moment in linear time. In quadratic time they exceed the timeout of go test.
 func TestHostileCSVTakesLinearTime(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	strict, lenient := rfc4180, rfc4180
 	strict.MaxRecord, lenient.MaxRecord, lenient.Lenient = 1<<30, 1<<30, true
 	zeros := textOptions(strict, 1)

@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // jsonResult is what reading a text gives: each row as JSON, with its offset.
@@ -130,6 +132,7 @@ func TestJSONMisfitsNameWiderTypes(t *testing.T) {
 
 // Each empty object needs a NULL in every field of its STRUCT.
 func TestJSONPaddingIsBounded(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	fields := make([]string, 1000)
 	for i := range fields {
 		fields[i] = fmt.Sprint("f", i, " BOOLEAN")

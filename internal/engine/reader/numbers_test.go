@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 var decimalNumber = regexp.MustCompile(`^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,3})?$`)
@@ -80,6 +82,7 @@ func checkNumber(t *testing.T, text string) {
 }
 
 func TestNumbersAreExact(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	for _, text := range []string{"1e400", "0x1F", "1_000", "-", ".", "-.5", "5.", "1..2", "1.2.3", "-0", "--1", "1e", "1e-2", "1 2", " 7 ", "1:", "/1", "9007199254740993"} {
 		checkNumber(t, text)
 	}

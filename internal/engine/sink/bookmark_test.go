@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -211,6 +212,7 @@ func atEveryStep(t *testing.T, prepare func(s *series, commit func(func()) error
 }
 
 func TestTheNextRunSettlesAStoppedCommit(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	atEveryStep(t, func(s *series, _ func(func()) error) (func(), func(error)) {
 		var staged func(func()) error
 		return func() {
@@ -228,6 +230,7 @@ func TestTheNextRunSettlesAStoppedCommit(t *testing.T) {
 }
 
 func TestTwoAttemptsCommitOnce(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	atEveryStep(t, func(s *series, commit func(func()) error) (func(), func(error)) {
 		return func() { must(s.T, commit(func() {})) }, func(err error) {
 			must(s.T, cmp.Or(err, s.run("a b c d")))
@@ -237,6 +240,7 @@ func TestTwoAttemptsCommitOnce(t *testing.T) {
 }
 
 func TestOneOfTwoStoresCommits(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	atEveryStep(t, func(s *series, _ func(func()) error) (func(), func(error)) {
 		other := *s
 		other.store = store.NewMemory()

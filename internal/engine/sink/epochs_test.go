@@ -18,6 +18,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -180,6 +181,7 @@ func killWriter() error { return errors.New("killed") }
 
 // One writer dies or freezes at each operation, while the next one runs up to one of its own.
 func TestEpochsStopAnywhere(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	onBothKinds(t, func(empty func() *streamOutput) {
 		for _, fate := range []func() error{killWriter, undisturbed} {
 			for first, reached := 0, true; reached; first++ {

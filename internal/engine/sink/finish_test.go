@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/storetest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -134,6 +135,7 @@ func TestACommitRunsWhileItsFolderIsListed(t *testing.T) {
 
 // A commit that has lost a staged file is undone.
 func TestAKilledCommitIsFinishedByAnother(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	for _, loses := range []bool{false, true} {
 		everywhere(t, func(w *world, at int) bool {
 			want := visible(w.T, w.around)

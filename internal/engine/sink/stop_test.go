@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -187,6 +188,7 @@ func TestACommitIsGivenUp(t *testing.T) {
 // While one sleeps, another does the commit, up to any point: what both have done is
 // right, or done right by the next.
 func TestACommitIsDoneByTwo(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	everywhere(t, func(w *world, at int) bool {
 		slept := false
 		w.place(&stopping{w.f.roots, 0, at, func() { slept = true; w.complete("while one sleeps at change", at) }})
@@ -212,6 +214,7 @@ func (held) RemoveAll(string) error { return errors.New("in use") }
 
 // Who wakes up after a later job wrote there does nothing to it.
 func TestACommitWakesUpLate(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	defer slog.SetDefault(slog.Default())
 	slog.SetDefault(slog.New(slog.DiscardHandler))
 	for _, hold := range []bool{false, true} {

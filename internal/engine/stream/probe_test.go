@@ -12,12 +12,14 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // However a window is written, and wherever the filter is, each window is written once and whole. The input
 // neither ends nor is idle, so only a record that the filter drops can close the last window.
 func TestWindowsCloseBehindAFilter(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	write := strings.NewReplacer("BUCKET", "time_bucket(INTERVAL '10 s', ts)", "HOPS", "time_buckets(INTERVAL '10 s', INTERVAL '10 s', ts)",
 		"SIZE", "INTERVAL '10 s'", "KEPT", "key <> 'dropped'", "COUNT", "key, count(*) AS n").Replace
 	for i, query := range []string{

@@ -29,6 +29,7 @@ import (
 // Whatever the cut, the interleaving and the faults, each window is told once, and has all of
 // its records, unless they were too late, which are counted.
 func TestWindows(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	for seed := range longtest.Size[uint64](3, 16) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
@@ -177,6 +178,7 @@ func TestReplaced(t *testing.T) {
 
 // Records without a time are told, unless they are dropped or written at once. The input's end writes their window.
 func TestRecordsWithoutATimeAreTold(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	const times, tumbles = "SELECT if(key = 'b', NULL, ts) AS ts, key FROM input; ", "time_bucket(INTERVAL '10 s', ts)"
 	from := &log{fragments: map[string][]record{"f": {{someStart, "a"}, {someStart, "b"}, {someStart + 1, "a"}}}}
 	for _, c := range []struct {
@@ -206,6 +208,7 @@ func TestRecordsWithoutATimeAreTold(t *testing.T) {
 }
 
 func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	const query = "SELECT time_bucket(INTERVAL '%d s', ts) AS t, count(%s) AS n FROM input GROUP BY t"
 	for size, want := range map[int]bool{10: false, 60: true} {
 		from, to := &gradual{log: &log{fragments: map[string][]record{}}, before: someStart + 50}, &table{random: rand.New(rand.NewPCG(1, 9))}
@@ -226,6 +229,7 @@ func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
 
 // The last that is told of each group is what a query over all records gives.
 func TestChanges(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	for seed := range longtest.Size[uint64](3, 12) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()

@@ -1,9 +1,10 @@
 // Package longtest decides which tests `go test ./...` leaves to `make long`. Tests that
-// build programs or start servers are long, and so are the large sizes of others.
+// build programs or start servers are long, and so are slow tests and the large sizes of others.
 // The variable LONG_TESTS=1 turns them on.
 package longtest
 
 import (
+	"flag"
 	"os"
 	"testing"
 )
@@ -16,6 +17,15 @@ func Skip(t testing.TB) {
 	t.Helper()
 	if !Enabled() {
 		t.Skip("SKIPPED: a long test; make long runs it")
+	}
+}
+
+// SkipUnlessNamed skips a test that is slow, but needs nothing special. The test runs if long tests
+// are on, or if -run selects it. So `go test -run .` runs all such tests of a package.
+func SkipUnlessNamed(t testing.TB) {
+	t.Helper()
+	if flag.Lookup("test.run").Value.String() == "" && !Enabled() {
+		t.Skip("SKIPPED: a slow test; make long or -run runs it")
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 
 // TestKinds says of what kind queries are, and why those of one batch are.
 func TestKinds(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
 	for query, want := range map[string]string{
 		"FROM input": "direct",
@@ -169,6 +170,7 @@ func TestCorners(t *testing.T) {
 
 // TestAverages compares averages to the last digit but one.
 func TestAverages(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
 	w.exec(`CREATE TABLE input AS SELECT i AS id, h % 37 AS g, (h % 1000003)::INTEGER AS a, ((h % 2000003) - 1000001)::BIGINT * 4000000007 AS b,
 		((h % 200)::INTEGER - 100)::TINYINT AS t, (h % 99991)::UBIGINT * 180000000000001 AS u, ((h % 2000003)::HUGEINT - 1000001) * 90000000000000000000000007 AS hh,

@@ -19,6 +19,7 @@ var first = flag.Uint64("derive.seed", 0, "the first seed of the differential te
 // TestDifferential answers random queries over random data, cut and combined at
 // random, and compares with DuckDB over the whole.
 func TestDifferential(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
 	tally := map[string]int{}
 	queries := cmp.Or(*queries, longtest.Size(30, 80))

@@ -9,11 +9,13 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // TestOtherQueries answers what DuckDB calls a SELECT and gives no tree of, or no
 // text that means the same.
 func TestOtherQueries(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
 	for _, query := range []string{
 		"PIVOT input ON k USING sum(a) GROUP BY g ORDER BY g",

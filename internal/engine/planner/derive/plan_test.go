@@ -8,11 +8,13 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // TestTheBinderDecides has queries whose meaning only the binder knows. Each is split or not as listed, and gives
 // DuckDB's rows in DuckDB's order.
 func TestTheBinderDecides(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
 	w.fill(1, 30)
 	const (

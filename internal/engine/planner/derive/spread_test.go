@@ -316,6 +316,7 @@ func TestSpreadEveryWay(t *testing.T) {
 
 // TestSpreadRandomJoins runs random joins with a random SELECT above them.
 func TestSpreadRandomJoins(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	f, plans := openFleet(t), 0
 	for seed := range *spreadSeeds {
 		plans += f.everyWay(randomJoin(newRand(uint64(seed))), 3, 2)

@@ -11,12 +11,14 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestVirtual answers queries over files as DuckDB does, whose readers have the
 // virtual column filename. $ stands for the files.
 func TestVirtual(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
 	dir := t.TempDir()
 	for name, text := range map[string]string{"1.csv": "id,k,n\n1,a,10\n2,b,20\n", "2.csv": "id,k,n\n3,a,30\n4,c,40\n"} {

@@ -6,12 +6,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A window is found under each of its labels, and wherever the query makes it. Its time is then an expression
 // over the input's own columns.
 func TestWindow(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
 	in := Table{Endless: true, Columns: []*workpb.Column{
 		{Name: "ts", Type: "TIMESTAMP"}, {Name: "key", Type: "VARCHAR"}, {Name: "zoned", Type: "TIMESTAMP WITH TIME ZONE"}, {Name: "s", Type: "STRUCT(t TIMESTAMP)"},

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -154,6 +155,7 @@ func TestAFileOfItsOwn(t *testing.T) {
 
 // Whatever a program starts in its sandbox ends with it, with its batch or with its worker.
 func TestNothingIsLeftInASandbox(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	f := newFort(t)
 	mark := filepath.Join(f.dir, "data", "held")
 	for what, end := range map[string]string{"a program that ends": "exit 0", "one that is stopped": "echo ready; sleep 1000"} {

@@ -92,6 +92,7 @@ func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(scr
 
 // 100 runs in all, of which 25 at a time compete for the cores.
 func TestChildrenFinishTheirFiles(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	defer func(before time.Duration) { childGrace = before }(childGrace)
 	childGrace = time.Minute // even an exit may take long here
 	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
@@ -136,6 +137,7 @@ func TestARunNamesTheChildThatItWaitsFor(t *testing.T) {
 }
 
 func TestChildrenLeftBehindAreKilledAndNamed(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	beImpatient(t)
 	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
 		for _, child := range []string{"sleep 1000 &>/dev/null &", "setsid sleep 1000 &>/dev/null &", "sleep 1000 & exit 3"} {

@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -25,6 +26,7 @@ func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
 
 // The outer shell dies of SIGTERM at once, and its child still gets time.
 func TestAStoppedProgramCanCleanUp(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	const child = `sh -c 'trap "seq 100000 | sort >/dev/null && touch $0; exit" TERM; sh -c "echo >&2; exec sleep 1000" & wait' `
 	check := func(t *testing.T, in *box.Box, folder string) {
 		for _, launcher := range []string{"", "setsid "} {

@@ -20,6 +20,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // warmTest asks the test's binary to be a warm program.
@@ -145,6 +146,7 @@ func TestWarmCrashFailsItsBatchOnly(t *testing.T) {
 }
 
 func TestWarmLargeBatchesDoNotBlock(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	values := slices.Repeat([]string{strings.Repeat("x", 100)}, 200_000)
 	var out sink
 	if err := warmStep(t).Run(t.Context(), &newAttempt(t).Attempt, strs(values...), &out); err != nil || len(out.records) != len(values) {
@@ -192,6 +194,7 @@ while source.peek(1):
 `
 
 func TestWarmPython(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	if err := exec.Command("python3", "-c", "import pyarrow").Run(); err != nil {
 		t.Skip("SKIPPED: python3 with pyarrow is not installed, so the Python example is not tried")
 	}

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // prologue starts the modules of these tests. say prints a line in one write, also in threads.
@@ -96,6 +97,7 @@ func (b *batch) stopped(index, offset int64, failure string) *batch {
 }
 
 func TestOnlyTheFailedCallIsRepeated(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	const body = `(line):
     say("call")
     yield line
@@ -130,6 +132,7 @@ func TestARetryGetsTheOriginalRecord(t *testing.T) {
 }
 
 func TestASlowRecordIsShownAndEndsItsBatch(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	t.Parallel()
 	f := module(t, prologue+`
 def parse(line):
@@ -155,6 +158,7 @@ def parse(line):
 }
 
 func TestTimeoutsLimitEachCall(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	t.Parallel()
 	const plain = "def parse(line):\n    if line == 'hang': time.sleep(999)\n    return line\n"
 	const async = "(line):\n    if line == 'hang': await asyncio.sleep(999)\n    return line\nimport asyncio\n"
@@ -241,6 +245,7 @@ func TestResultsMoveOnBeforeTheNextCallEnds(t *testing.T) {
 
 // The calls "meet" return only when 100 of them are in one process.
 func TestBatchesShareAProcess(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	const text = `
 import asyncio
 class parse:
@@ -283,6 +288,7 @@ class parse:
 }
 
 func TestACrashOfASharedProcessBlamesItsRecord(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	const text = `
 import asyncio
 calls, again = [], os.path.exists(__file__)
@@ -339,6 +345,7 @@ def parse(t):
 `
 
 func TestBatchesHaveTheirSizeAndAreHalved(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	needs(t, "pyarrow")
 	f := module(t, joining, &pb.PythonOptions{Batches: true, Size: 4})
 	f.most = 2
@@ -366,6 +373,7 @@ func TestBatchesHaveTheirSizeAndAreHalved(t *testing.T) {
 }
 
 func TestABatchThatIsEmptyByChanceFailsNothing(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	needs(t, "pyarrow")
 	f := module(t, prologue+"def parse(t): say('called'); raise ValueError('no samples')", &pb.PythonOptions{Batches: true})
 	for position, calls := range []int{1, 0} {
@@ -383,6 +391,7 @@ func TestABatchContinuesWhereItCantStop(t *testing.T) {
 }
 
 func TestFormatsOfBatches(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	needs(t, "pyarrow")
 	needs(t, "pandas")
 	in := table(t, `[{"n": 1, "v": [1, 2]}, {"n": null, "v": [3, 4]}, {"n": 3, "v": [5, 6]}]`,

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestExceptionNamesTheRecord(t *testing.T) {
@@ -125,6 +126,7 @@ func TestHalfOfASurrogatePairIsABadRecord(t *testing.T) {
 }
 
 func TestModulesThatCantBeUsed(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	for text, want := range map[string]struct {
 		class pb.OutcomeClass
 		part  string
@@ -144,6 +146,7 @@ func TestModulesThatCantBeUsed(t *testing.T) {
 }
 
 func TestProcessesThatEnd(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	f := module(t, `
 import os, signal, sys
 def parse(line):
@@ -163,6 +166,7 @@ def parse(line):
 }
 
 func TestHugeRecords(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	f := module(t, "def parse(line): return {'n': len(line), 'line': line}", nil)
 	huge := strings.Repeat("x", 20<<20)
 	got, err := f.run(lines("a\n" + huge + "\nb\n"))

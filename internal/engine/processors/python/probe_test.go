@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -26,6 +27,7 @@ Answer briefly.
 `
 
 func TestPythonSaysWhetherAFunctionIsAsync(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	t.Chdir(t.TempDir())
 	if err := os.WriteFile("lib.py", []byte(probedLibrary), 0o644); err != nil {
 		t.Fatal(err)

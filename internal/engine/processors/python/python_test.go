@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -161,6 +162,7 @@ def parse(line):
 }
 
 func TestFunctionMayYield(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	f := module(t, `
 def parse(line):
     for i in range(int(line)):

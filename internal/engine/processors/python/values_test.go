@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -74,6 +75,7 @@ def parse(t):
 `
 
 func TestTablesAreUnited(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	needs(t, "pyarrow")
 	needs(t, "pandas")
 	f := module(t, tablesOf, &pb.PythonOptions{Batches: true})
@@ -107,6 +109,7 @@ func TestTablesAreUnited(t *testing.T) {
 }
 
 func TestDeclaredArraysOfBatches(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	needs(t, "pyarrow")
 	f := moduleStep(t, "def parse(t): return {'v': eval(t['line'][0].as_py())}", &workpb.PythonStep{
 		Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "v", Type: "FLOAT[2]"}},

@@ -13,12 +13,14 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // DuckDB reads the parts that a batch is cut into when it has failed, each record in one
 // of them.
 func TestHalvesAreTheWhole(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	dir := t.TempDir()
 	var text bytes.Buffer
 	text.WriteString("n,s\n")

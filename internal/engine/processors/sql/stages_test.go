@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -71,6 +72,7 @@ func runWith(t *testing.T, step processor.Step, a *attempt, in processor.Input, 
 
 // Each batch sees its own rows of a table, however often the query scans it.
 func TestTablesOfStages(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	e := NewEngine(Options{})
 	defer e.Close()
 	for query, want := range map[string][3]string{ // a has 5000 to 20000, 7 to 9, and no output

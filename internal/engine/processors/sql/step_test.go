@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -67,6 +68,7 @@ func TestSelectedColumns(t *testing.T) {
 
 // No column name makes the shortcut take another query for a plain SELECT.
 func TestSelectedColumnsWithOddNames(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	var all []*workpb.Column
 	lists := []string{"*", "a, a", "a, A", "a AS b, b AS a", "a b", "NULL", "true", "user", "current_schema", "input", "'a'", "* EXCLUDE a", "COLUMNS('a')"}
 	for _, name := range []string{"a", "b", "NULL", "true", "user", "current_schema", "input", "*", "a, b", `a"`, `a", "b`, "DISTINCT a", "'a'"} {
@@ -153,6 +155,7 @@ func TestInstancesAreReused(t *testing.T) {
 }
 
 func TestSpill(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	dir := t.TempDir()
 	run := func(o Options, memory int64) (string, error) {
 		step, err := newStep(&workpb.SqlStep{Query: "SELECT count(*) FROM (SELECT range, hash(range)::VARCHAR AS h FROM batch, range(600000) ORDER BY h DESC OFFSET 1)"}, o)
@@ -266,6 +269,7 @@ func TestBefore(t *testing.T) {
 
 // DuckDB refers to the text of the reader's batches, so that must stay valid while a query holds it.
 func TestQueriesThatKeepText(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	var text strings.Builder
 	for i := range 60_000 {
 		fmt.Fprintf(&text, "a value that is too long to be inlined %d,%d\n", i, i)

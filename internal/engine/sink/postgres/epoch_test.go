@@ -19,10 +19,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
 func TestPostgres(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	server, err := testservers.Postgres()
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)

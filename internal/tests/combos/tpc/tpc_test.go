@@ -28,6 +28,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -46,6 +47,7 @@ var forcedPartitions = []int{3, 2, 7, 2, 3}
 const jobTimeout = 2 * time.Minute
 
 func TestQueries(t *testing.T) {
+	longtest.SkipUnlessNamed(t)
 	chosen, partitions := suites[:1], []int{usualPartitions}
 	if *all {
 		chosen, partitions = suites, []int{1, 2, usualPartitions, 7}

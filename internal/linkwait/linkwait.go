@@ -34,7 +34,7 @@ var mu sync.Mutex
 type Meter struct {
 	open      [links]int // including the waits of the meters that this one follows
 	followers []*Meter
-	since     time.Time // of the latest change
+	since     time.Time // the time of the latest change
 	total     time.Duration
 	each      [links]time.Duration // these times may overlap
 }

@@ -19,31 +19,31 @@ import (
 type Chronicle struct {
 	job    *state.Job
 	line   timeline
-	stages []stage // by index, as far as they have begun
+	stages []stage // by stage index, up to the last stage that has begun
 	errors errorCounts
 	ended  ended
 
-	lacksHistory bool // as in pb.ItemTable
+	lacksHistory bool // the job began before this chronicle; see pb.ItemTable
 }
 
-// Attempt is a lease that has a slot. Its zero value has not begun.
+// Attempt is a lease that has a slot. The zero value is an attempt that has not begun.
 type Attempt struct {
 	row          *row
 	stage, slots int
 	began        plan.Time
-	records      int64 // that the timeline has, up to counted
+	records      int64 // the records that were added to the timeline, up to the time `counted`
 	counted      plan.Time
-	earlier      int64 // see ReadEarlier
+	earlier      int64 // the records that were read at unknown times; see ReadEarlier
 
-	reported bool // its worker has sent a Progress, with input and call
+	reported bool // the worker has sent a Progress message, which set input and call
 	input    string
 	call     *pb.Item
 }
 
-// Begun reports whether the attempt comes from Begin.
+// Begun reports whether Begin has returned this attempt.
 func (a *Attempt) Begun() bool { return a.row != nil }
 
-// ReadEarlier notes the records that an attempt has read at unknown times. They count for no speed.
+// ReadEarlier notes the records that an attempt has read at unknown times. The timeline's rates leave them out.
 func (a *Attempt) ReadEarlier(records int64, at plan.Time) { a.earlier, a.counted = records, at }
 
 // New returns a chronicle that knows only the job's durable state. Its timeline has at most the
@@ -77,7 +77,7 @@ func (c *Chronicle) Read(a *Attempt, records int64, at plan.Time) {
 	}
 }
 
-// Stream notes a report of a stream. Its epochs take the place of batches in the samples.
+// Stream notes a stream's status report. The timeline shows a stream's epochs where it shows other jobs' batches.
 func (c *Chronicle) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
 	c.line.advance(at)
 	a.counted = at // a stream without new records was idle
@@ -103,7 +103,7 @@ func (c *Chronicle) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
 	s.slotTime, s.last = s.slotTime+at.Sub(a.began)*time.Duration(a.slots), at
 }
 
-// Done notes the outcome of a batch that counts.
+// Done notes the outcome of a batch that the ledger has accepted.
 func (c *Chronicle) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) {
 	n := int(o.Range.Stage)
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
@@ -124,12 +124,12 @@ func (c *Chronicle) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) 
 	}
 }
 
-// Failed counts a failed attempt or call. The fallback describes it if the failure doesn't.
+// Failed counts a failed attempt or call. The fallback is the error message for a failure without one.
 func (c *Chronicle) Failed(f *pb.Failure, fallback string, at plan.Time) {
 	c.errors.of(cmp.Or(reasonsOf(f)[0], fallback), at).failures++
 }
 
-// Retried counts the repeated calls of an attempt. Its latest error stands for all.
+// Retried counts the retried calls of an attempt. All of them are counted under the attempt's latest error.
 func (c *Chronicle) Retried(o *workpb.Outcome, at plan.Time) {
 	c.errors.of(o.RetriedError, at).failures += int64(o.CallRetries)
 }
@@ -153,8 +153,8 @@ type Running struct {
 	HasItems bool
 }
 
-// Detail returns a new message with the job's strip, stages, timeline, items and errors. It changes nothing.
-// Wanted is the slots that the job wants now, and skew converts times to the wall clock's.
+// Detail returns a new message with the job's strip, stages, timeline, items and errors. It changes nothing. The
+// argument wanted is the number of slots that the job wants now. Adding skew to a time gives the wall clock's time.
 func (c *Chronicle) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
 	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
 	if p := c.job.Plan; p != nil {

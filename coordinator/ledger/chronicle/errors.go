@@ -26,13 +26,13 @@ type errorCounts []*errorCount
 type errorCount struct {
 	kind, message            string
 	failures, bad, inherited int64
-	newest                   plan.Time // 0 if unknown
+	newest                   plan.Time // when the error last occurred; 0 if unknown
 }
 
 func (e *errorCount) count() int64 { return e.failures + e.bad }
 func (e *errorCount) rank() int64  { return e.count() + e.inherited }
 
-// of returns the entry for a message that has just occurred.
+// of notes that an error has just occurred, and returns its entry. The caller raises the entry's count.
 func (list *errorCounts) of(message string, at plan.Time) *errorCount {
 	message = cmp.Or(protocol.Clip(message, maxErrorBytes), "no reason was reported")
 	kind := kindOf(message)
@@ -55,7 +55,7 @@ func (list *errorCounts) of(message string, at plan.Time) *errorCount {
 func kindOf(message string) string {
 	var kind strings.Builder
 	var previous string
-	quote := "" // that is open
+	quote := "" // the opening quotation mark, while inside quotes
 	for word := range strings.FieldsSeq(message) {
 		if quote == "" && (word[0] == '"' || word[0] == '\'') {
 			quote, word = word[:1], word[1:]
@@ -80,7 +80,8 @@ func isCode(previous, word string) bool {
 	return false
 }
 
-// reasonsOf returns the reason of each bad record in a report, or else its message, which may be empty.
+// reasonsOf returns the reason of each bad record in a failure. Without bad records, it returns the failure's message,
+// which may be empty.
 func reasonsOf(f *pb.Failure) (reasons []string) {
 	for _, bad := range f.GetBadRecords() {
 		reasons = append(reasons, cmp.Or(bad.Reason, f.Message))
@@ -91,7 +92,8 @@ func reasonsOf(f *pb.Failure) (reasons []string) {
 	return reasons
 }
 
-// setAside counts bad records. Workers report the reasons of the first few, which stand for all.
+// setAside counts bad records. Workers report reasons only for the first few, so all records are divided evenly among
+// these reasons.
 func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time) {
 	for i, reason := range reasons {
 		if share := records / int64(len(reasons)-i); share > 0 {
@@ -101,7 +103,7 @@ func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time)
 	}
 }
 
-// badRecords counts a job's bad records, and those of them that have failed a stage.
+// badRecords returns the number of a job's bad records, and how many of them have made a stage fail.
 func badRecords(j *state.Job) (all, broken int64) {
 	for _, g := range j.Stages {
 		all, broken = all+g.Total().Sum.GetRecordsSkipped(), broken+g.Total().AsideSum.GetRecordsSkipped()

@@ -12,13 +12,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Workers name the items. An attempt without a result adds to the history of its positions. The batch
-// that finishes those positions turns their history into rows, so each item ends exactly once.
+// An item is a row in the job's table of inputs, and workers report its name. Each attempt that ends without a result
+// is added to the history of its positions. The batch that finishes those positions turns their history into rows, so
+// each item ends exactly once.
 
 const (
 	// A table has at most maxItems rows, with maxItemBytes of text.
 	maxItems, maxItemBytes = 1000, 200_000
-	// The limits on its running items, and on the items that were done at once.
+	// A table has at most maxRunning running items, and maxSlowest items that succeeded at the first try.
 	maxRunning, maxSlowest = 100, 50
 
 	itemFailed     = pb.ItemState_ITEM_STATE_FAILED
@@ -28,12 +29,12 @@ const (
 	itemDone       = pb.ItemState_ITEM_STATE_DONE
 )
 
-// label names a record, or else a batch's input.
+// label is the name of a record, or of a batch's whole input.
 type label struct {
 	name, file string
 	offset     int64
 	isRecord   bool
-	isPart     bool // of the named input
+	isPart     bool // the item covers only a part of the named input
 }
 
 // item is a row of the table, or the history of unfinished positions.
@@ -59,7 +60,7 @@ func clip(text string) string { return protocol.Clip(text, protocol.MaxProgressB
 
 func (it item) bytes() int { return len(it.name) + len(it.file) + len(it.err) }
 
-// then adds later attempts to a history. A record's name says more than its batch's.
+// then returns a history with later attempts added. It prefers a record's name to a batch's name.
 func (it item) then(later item) item {
 	if later.isRecord || !it.isRecord && later.name != "" {
 		it.label = later.label
@@ -69,7 +70,7 @@ func (it item) then(later item) item {
 	return it
 }
 
-// part returns the history of a part of a batch, whose share of the time is unknown.
+// part returns the history for a part of a batch. It drops the time, because the part's share is unknown.
 func (it item) part() item {
 	it.took, it.isPart = 0, true
 	return it
@@ -90,7 +91,7 @@ func (h histories) of(r plan.Range) item {
 	}
 }
 
-// take removes the history of a range, and returns it for a worker's next attempt.
+// take removes the history of a range and returns it. If a worker is given, the history names that worker.
 func (h *histories) take(r plan.Range, worker plan.WorkerID) item {
 	it := h.of(r)
 	for h.Overlaps(r.From, r.To) {
@@ -114,10 +115,11 @@ func (h *histories) add(r plan.Range, worker plan.WorkerID, later item) {
 	h.put(r.From, r.To, h.take(r, worker).then(later))
 }
 
-// ended holds the notable items of finished batches. The job's counters have the number of failed ones.
+// ended holds the failed, retried and slowest items of finished batches. The job's counters have the total number of
+// failed items.
 type ended struct {
-	failed, retried     []item // the first ones
-	bytes               int    // of their texts
+	failed, retried     []item // only the earliest items, as many as fit
+	bytes               int    // the length of the texts in failed and retried
 	slowest             []item // the slowest first
 	allRetried, allDone int64
 }
@@ -126,7 +128,7 @@ func (e *ended) hasRoom(it item) bool {
 	return len(e.failed)+len(e.retried) < maxItems && e.bytes+it.bytes() <= maxItemBytes
 }
 
-// addFailed adds an item, if necessary in place of retried ones.
+// addFailed adds a failed item. If the table is full, it drops retried items to make room.
 func (e *ended) addFailed(it item) {
 	for n := len(e.retried); n > 0 && !e.hasRoom(it); n-- {
 		e.bytes -= e.retried[n-1].bytes()
@@ -155,7 +157,7 @@ func (a *Attempt) Report(p *workpb.Progress) { a.reported, a.input, a.call = tru
 // Input returns the name of the attempt's input, or "" before its worker has reported it.
 func (a *Attempt) Input() string { return a.input }
 
-// item describes an attempt as far as its worker has reported it.
+// item describes a running attempt, from its worker's last report.
 func (a *Attempt) item(at plan.Time) item {
 	if a.call != nil {
 		return ofCall(a.call)
@@ -189,7 +191,7 @@ func (c *Chronicle) CallFailed(r plan.Range, worker plan.WorkerID, stop *workpb.
 	c.stage(r.Stage).histories.add(r, worker, it)
 }
 
-// failedCall returns the calls of a bad record, or nil if the outcome doesn't have them.
+// failedCall returns the outcome's entry for the failed calls of a bad record, or nil if there is none.
 func failedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
 	for _, call := range o.Calls {
 		if call.State == itemFailed && ofCall(call).label == ofBadRecord(bad).label {
@@ -199,7 +201,7 @@ func failedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
 	return nil
 }
 
-// itemsSetAside ends the items of a batch that has become dead letters.
+// itemsSetAside adds a failed item for each dead letter of a batch that was set aside.
 func (c *Chronicle) itemsSetAside(o *workpb.Outcome) {
 	r := plan.RangeOf(o.Range)
 	history := c.stage(r.Stage).histories.take(r, "")
@@ -212,7 +214,7 @@ func (c *Chronicle) itemsSetAside(o *workpb.Outcome) {
 	}
 }
 
-// itemsDone ends the items of a successful batch.
+// itemsDone turns the history of a successful batch into finished items.
 func (c *Chronicle) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
 	r, e := plan.RangeOf(o.Range), &c.ended
 	p, history := c.job.StagePlan(r.Stage), c.stage(r.Stage).histories.take(r, worker)
@@ -235,13 +237,14 @@ func (c *Chronicle) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
 		e.allRetried++
 	case plan.Scans(p):
 		e.allDone++
-	default: // the batch has no input that a user knows
+	default: // the batch reads intermediate data, which has no name that a user knows
 		return
 	}
 	e.addSucceeded(history.then(item{label: label{name: o.Input}, attempts: 1, took: o.Elapsed.AsDuration()}))
 }
 
-// addCalls adds the records of a batch of calls. An earlier attempt at the batch counts for each of them.
+// addCalls adds an item for each reported call of a batch. Earlier attempts at the batch count as attempts at each of
+// its records.
 func (e *ended) addCalls(o *workpb.Outcome, history item) {
 	good := max(o.Counters.GetRecordsIn()-o.Counters.GetRecordsSkipped(), 0)
 	retried := min(int64(o.Recovered), good)

@@ -22,8 +22,8 @@ func shortName(name string) string {
 	return name
 }
 
-// stageName returns the user's name for a stage, or else says what it runs. If one stage of the job
-// has become several, each also has its role.
+// stageName returns the user's name for a stage, or else the name of its main step. If the planner has divided the
+// user's stage into several, it appends the role, such as "(merge)".
 func stageName(p *workpb.Plan, n int) string {
 	s := p.Stages[n-1]
 	name := s.Name
@@ -37,7 +37,8 @@ func stageName(p *workpb.Plan, n int) string {
 	return shortName(name)
 }
 
-// mainStep names a stage's first step with the user's code, or else its query, or else its last step.
+// mainStep returns the name of a stage's first program or function. Without one, it returns the name of the stage's
+// query, or else of its last step.
 func mainStep(s *workpb.StagePlan) string {
 	var query, last string
 	for _, step := range s.Steps {
@@ -52,7 +53,7 @@ func mainStep(s *workpb.StagePlan) string {
 	return cmp.Or(query, last, "copy")
 }
 
-// roleOf says how a stage gets its records; it is empty if that needs no words.
+// roleOf returns a word for how a stage gets its records, such as "sort". It returns "" for an ordinary stage.
 func roleOf(s *workpb.StagePlan) string {
 	has := func(mode workpb.ReadMode) bool {
 		return slices.ContainsFunc(s.Reads, func(r *workpb.Read) bool { return r.Mode == mode })

@@ -10,17 +10,17 @@ import (
 // maxRows is the most rows of a timeline.
 const maxRows = 24
 
-// rows has a row for each slot while they fit. Then the slots of a worker share rows, and at last the
-// further workers share the last row. The rows of a worker are neighbours.
+// rows are the lines of a timeline. Each slot gets its own row, up to maxRows. Beyond that, a worker's slots share
+// rows. With more workers than rows, the remaining workers share the last row. A worker's rows are adjacent.
 type rows []*row
 
 // row is one line of the timeline.
 type row struct {
-	worker  plan.WorkerID // empty for the further workers
+	worker  plan.WorkerID // empty if several workers share the row
 	cells   []cell        // by column, up to the last one that is painted
 	running int
 	shared  bool // its attempts may overlap
-	into    *row // the row that has absorbed it; running attempts still point here
+	into    *row // the row into which this one was merged; running attempts still point here
 }
 
 // cell is one column of a row. It is idle if it has no outcome.
@@ -49,7 +49,7 @@ func worse(a, b uint8) uint8 {
 	return a
 }
 
-// then merges a cell with the next one. The end of an attempt yields to the start of another.
+// then merges a cell with the next one. If one attempt ends and another starts, the merged cell shows the new attempt.
 func (c cell) then(next cell) cell {
 	if c.starts == 0 && next.starts > 0 {
 		return next
@@ -92,7 +92,7 @@ func (list *rows) choose(worker plan.WorkerID) *row {
 	return best
 }
 
-// add inserts a row after the worker's own ones, or at the end.
+// add inserts a row for a worker that has `own` rows: after these, or at the end if it has none.
 func (list *rows) add(worker plan.WorkerID, own int) *row {
 	at := len(*list)
 	if own > 0 {
@@ -102,7 +102,7 @@ func (list *rows) add(worker plan.WorkerID, own int) *row {
 	return (*list)[at]
 }
 
-// shrink merges two rows of the worker that has the most, if it has more than keep.
+// shrink frees a row. It merges two rows of the worker with the most rows, if that worker has more than keep.
 func (list *rows) shrink(keep int) {
 	all, last, run := *list, 0, 1
 	if all[len(all)-1].worker == "" { // each worker has one row
@@ -138,7 +138,7 @@ func (r *row) absorb(other *row) {
 	*other = row{into: r}
 }
 
-// current returns the row that has r's attempts now.
+// current returns the row into which r was merged, or r itself.
 func (r *row) current() *row {
 	for r.into != nil {
 		r = r.into
@@ -152,7 +152,7 @@ func (r *row) extend(columns int) {
 	}
 }
 
-// spans joins the cells of each attempt, and those of attempts that can't be told apart.
+// spans converts a row's cells to spans. A span is one attempt, or several that are too short to draw separately.
 func (r *row) spans() (list []*pb.Span) {
 	var last *pb.Span
 	for i, c := range r.cells {
@@ -161,7 +161,7 @@ func (r *row) spans() (list []*pb.Span) {
 		case r.continues(i):
 			last.To, last.Attempts = last.To+1, last.Attempts+c.starts
 		default:
-			if c.starts == 0 && last.GetAttempts() > 1 { // its attempt began in the previous span
+			if c.starts == 0 && last.GetAttempts() > 1 { // the cell continues an attempt that the previous span has counted
 				last.Attempts--
 			}
 			last = &pb.Span{From: uint32(i), To: uint32(i + 1), Stage: uint32(c.stage), Outcome: pb.SpanOutcome(c.outcome), Attempts: max(c.starts, 1)}

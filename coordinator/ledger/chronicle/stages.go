@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The most stages in a detail, and the most steps and reads of each.
+// A pb.JobDetail has at most maxStages stages. Each stage shows at most maxSteps steps and maxReads inputs.
 const maxStages, maxSteps, maxReads = 100, 16, 32
 
 // stage is the part of a stage's history that the durable state lacks.
@@ -22,13 +22,13 @@ type stage struct {
 	first, last plan.Time
 	slotTime    time.Duration
 	steps       []time.Duration
-	bad         cut.Set // where its bad records are
+	bad         cut.Set // the positions of its bad records
 	histories   histories
 }
 
 func (c *Chronicle) stage(n int) *stage {
 	for len(c.stages) <= n {
-		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Total().Elapsed}) // from earlier leaders
+		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Total().Elapsed}) // the slot time under earlier leaders
 	}
 	return &c.stages[n]
 }

@@ -13,16 +13,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxCells is the most cells of a strip.
+// maxCells limits the cells of a strip, the bar that shows which parts of a job's input are done.
 const maxCells = 400
 
-// rounding is the part of a cell that may be an error of floating-point arithmetic.
+// rounding is the tolerance for floating-point errors, as a fraction of a cell.
 const rounding = 1e-9
 
 // MarkBad notes that a range of a scanning stage has bad records.
 func (c *Chronicle) MarkBad(stage int, from, to plan.Position) {
 	bad := &c.stage(stage).bad
-	if width := c.job.Stages[stage].Width; len(bad.List) >= maxCells { // few ranges of a cell's size fit in
+	if width := c.job.Stages[stage].Width; len(bad.List) >= maxCells { // widen the range to a cell, so that the list stays short
 		to = min(max(to, from+width/maxCells), width)
 	}
 	bad.Add(from, to)
@@ -34,7 +34,7 @@ type section struct {
 	offset, scale float64         // a position p is at offset + p*scale, in cells
 }
 
-// cover yields the cells of a range, each with the share of it that the range covers.
+// cover yields the cells that a range touches, each with the fraction of the cell that the range covers.
 func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32] {
 	return func(yield func(*pb.StripCell, float32) bool) {
 		left, right := s.offset+float64(from)*s.scale, s.offset+float64(to)*s.scale
@@ -47,7 +47,8 @@ func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32]
 	}
 }
 
-// strip lays the job's scanning stages side by side, each as wide as its input is large. A stream has no strip.
+// strip draws the job's scanning stages side by side. Each stage's width is proportional to the size of its input. A
+// stream has no strip.
 func (c *Chronicle) strip(running []Running, at plan.Time) []*pb.StripCell {
 	var weight, positions float64
 	for _, g := range c.job.Scans() {
@@ -70,7 +71,7 @@ func (c *Chronicle) strip(running []Running, at plan.Time) []*pb.StripCell {
 		c.drawBad(s, n)
 		c.drawFiles(s, n)
 		for _, x := range running {
-			if x.stage == n && !g.Complete() { // otherwise it merges outputs
+			if x.stage == n && !g.Complete() { // a complete stage's attempts only merge outputs
 				s.drawRunning(x, at)
 			}
 		}
@@ -122,7 +123,7 @@ func (c *Chronicle) drawBad(s section, stage int) {
 	}
 }
 
-// drawFiles names the cells' files, as far as the plan has them.
+// drawFiles puts a file name into each cell. The plan of a large job keeps only some of the names.
 func (c *Chronicle) drawFiles(s section, stage int) {
 	kept, from := c.job.Plan.Fragments, plan.Position(0)
 	first, end := plan.ScanOf(c.job.StagePlan(stage), len(kept))
@@ -137,7 +138,8 @@ func (c *Chronicle) drawFiles(s section, stage int) {
 	}
 }
 
-// fileName returns the end of a file's name. Secrets go first, because a part of a URL can't be masked.
+// fileName returns the end of a file's name. It masks secrets before it shortens the name, because masking needs the
+// whole URL.
 func fileName(f *workpb.Fragment) string {
 	name := givenName(f)
 	if extra := len(name) - maxNameBytes; extra > 0 {

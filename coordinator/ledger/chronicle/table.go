@@ -13,14 +13,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// inheritItems adds the failures that the job's durable state has.
+// inheritItems adds the failed items that are in the job's durable state.
 func (c *Chronicle) inheritItems() {
 	j := c.job
 	c.lacksHistory = j.Plan != nil || j.Reopened > 0
 	add := func(records int64, reports []*pb.Failure) {
 		for _, f := range reports {
 			for _, bad := range f.BadRecords {
-				if records--; records >= 0 { // reports outlive a stage that runs again
+				if records--; records >= 0 { // there may be more reports than bad records, if a stage ran again
 					c.ended.addFailed(ofBadRecord(bad))
 				}
 			}
@@ -45,7 +45,7 @@ func (c *Chronicle) inheritItems() {
 // itemTable returns a new message with the job's items.
 func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	fatal := c.fatalItems()
-	if c.job.HasEarlierResult() { // the retry was undone, so even its successes are still set aside
+	if c.job.HasEarlierResult() { // the retry was undone, so the records that it recovered are still set aside
 		c, fatal = New(c.job, 0), nil
 	}
 	table, bytes := &pb.ItemTable{LacksHistory: c.lacksHistory}, 0
@@ -70,7 +70,7 @@ func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	}
 	bad, _ := badRecords(c.job)
 	active, busy := c.runningItems(running, at)
-	add(itemRunning, active[:min(len(active), maxRunning)], int64(len(active))) // first, so that a hanging item has room
+	add(itemRunning, active[:min(len(active), maxRunning)], int64(len(active))) // first, so that a hanging item is listed even if the table fills up
 	add(itemFailed, slices.Concat(fatal, c.ended.failed), bad+int64(len(fatal)))
 	add(itemUnfinished, c.unfinishedItems(busy), 0)
 	add(itemRetried, c.ended.retried, c.ended.allRetried)
@@ -117,7 +117,8 @@ func (c *Chronicle) runningItems(running []Running, at plan.Time) (items []item,
 	return items, busy
 }
 
-// unfinishedItems returns the histories of positions that have no other row.
+// unfinishedItems returns the items that have had an attempt, but are not running, done or the cause of the job's
+// failure.
 func (c *Chronicle) unfinishedItems(busy []cut.Set) (items []item) {
 	fault := plan.RangeOf(c.job.Fault.GetRange())
 	for n, g := range c.job.Stages[:min(len(c.stages), len(c.job.Stages))] {

@@ -14,18 +14,19 @@ import (
 // MaxColumns is the most columns that the API allows in a timeline.
 const MaxColumns = 240
 
-// firstWidth is the width of a new timeline's columns. It doubles to whole seconds.
+// firstWidth is the width of a new timeline's columns. Repeated doubling of it gives whole seconds.
 const firstWidth = time.Second / 512
 
-// timeline divides the time from start to now into columns. When they are full, pairs of them merge.
+// timeline divides the time from start to now into columns. When it runs out of columns, it merges each pair and
+// doubles their width.
 type timeline struct {
 	columns    int
 	start, now plan.Time
-	width      time.Duration // 0 before the first event
-	samples    []sample      // the last one contains now
+	width      time.Duration // of a column; 0 before the first event
+	samples    []sample      // one for each column; the last column contains now
 	rows       rows
 
-	busy     int // slots
+	busy     int // the number of slots in use
 	gauges   gauges
 	lastDone plan.Time
 }
@@ -33,7 +34,7 @@ type timeline struct {
 // gauges are figures that hold until they are set again.
 type gauges struct{ wanted, lag, epochRecords, epochSeconds, epochDelay float32 }
 
-// then returns the gauges of an interval that has g first, and next later.
+// then merges the gauges of two consecutive columns. It keeps the later values, and the highest lag.
 func (g gauges) then(next gauges) gauges {
 	next.lag = max(g.lag, next.lag)
 	return next
@@ -46,7 +47,7 @@ type sample struct {
 	batchRecords     int64
 	batchTime, delay time.Duration
 	slotTime         time.Duration
-	records          float64 // read in this column, wherever their batches end
+	records          float64 // the records read during this column, even if their batch ends later
 }
 
 func (s sample) then(next sample) sample {
@@ -77,7 +78,7 @@ func (t *timeline) overlap(column int, from plan.Time) time.Duration {
 	return min(t.now, t.startOf(column+1)).Sub(max(from, t.startOf(column)))
 }
 
-// advance moves now forward. The busy slots and the gauges have held in the meantime.
+// advance moves now forward. It adds the busy slots and the gauges to each column that it passes.
 func (t *timeline) advance(to plan.Time) {
 	if t.width == 0 {
 		t.start, t.now, t.lastDone, t.width, t.samples = to, to, to, firstWidth, make([]sample, 1)
@@ -125,7 +126,7 @@ func (t *timeline) addBatch(records int64, took time.Duration) {
 	t.lastDone = t.now
 }
 
-// paint draws an attempt up to now. The column in which it ends belongs to the slot's next attempt.
+// paint draws an attempt from its start to now. It leaves an ended attempt's last column to the slot's next attempt.
 func (t *timeline) paint(r *row, a *Attempt, how pb.SpanOutcome) {
 	from := t.column(a.began)
 	to := max(len(t.samples)-1, from+1)
@@ -156,7 +157,7 @@ func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew t
 	for i, s := range t.samples {
 		m.Samples = append(m.Samples, s.proto(t.overlap(i, t.start)))
 	}
-	if n := len(m.Samples) - 1; n > 0 && t.overlap(n, t.start) < t.width/2 { // too short for rates of its own
+	if n := len(m.Samples) - 1; n > 0 && t.overlap(n, t.start) < t.width/2 { // the last column is too short to measure rates
 		last, before := m.Samples[n], m.Samples[n-1]
 		last.RecordsPerSecond, last.BusySlots, last.WantedSlots = before.RecordsPerSecond, before.BusySlots, max(float32(wanted), before.BusySlots)
 	}
@@ -166,11 +167,11 @@ func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew t
 	return m
 }
 
-// stalledAfter is the time without reported progress after which an attempt has no speed.
+// stalledAfter is the time without a progress report after which an attempt is assumed to read nothing.
 const stalledAfter = 5 * time.Second
 
-// unreported estimates the records that an attempt has read since its last report. Without them,
-// every running job would seem to have just slowed down.
+// unreported estimates the records that an attempt has read since its last report. Without this estimate, every
+// running job would seem to have just slowed down.
 func (c *Chronicle) unreported(a *Attempt, at plan.Time) float64 {
 	records, took, since := a.records, at.Sub(a.began), at.Sub(a.counted)
 	if g := c.job.Stages[a.stage]; a.counted == a.began { // it has reported nothing yet

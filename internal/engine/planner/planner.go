@@ -59,7 +59,8 @@ type Deps struct {
 	Derived *derive.Memo
 	// Force chooses how queries are divided. It is nil except in tests.
 	Force *derive.Force
-	// Warm is called early if batches will need another instance than the planner's. It may be nil.
+	// Warm starts a DuckDB instance in advance. The planner calls it if batches can't reuse the planner's own
+	// instance. It may be nil.
 	Warm func()
 	// Roots are the folders whose files may be read and written; all when nil.
 	Roots *roots.Roots

@@ -79,7 +79,8 @@ func (b *builder) scannedBy(stage *workpb.StagePlan) *workpb.Plan {
 	return nil
 }
 
-// selections returns what a query needs of some tables; none if that is uncertain.
+// selections returns the columns and conditions that a query needs from each of the tables. It returns nil if it can't
+// tell.
 func (p *planner) selections(ctx context.Context, step *workpb.SqlStep, tables []*workpb.Table) (list []*workpb.Selection) {
 	if len(step.GetBefore()) > 0 || step.GetQuery() == sql.Table {
 		return nil

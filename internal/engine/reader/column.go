@@ -42,7 +42,7 @@ type builder struct {
 	field   arrow.Field
 	kind    kind
 	width   int // of a value in bytes; 0 if values vary in size
-	size    int // of a list; 0 for any
+	size    int // the length of a fixed-size list; 0 for other types
 	// children are a struct's fields, a list's elements, or the entries of a map: a struct of
 	// key and value.
 	children []*builder
@@ -53,7 +53,7 @@ type builder struct {
 	rows  int
 	nulls []int32 // the rows that are NULL
 	data  []byte
-	ends  []int32 // for text, lists and maps: 0, then the end of each row in data or in the child
+	ends  []int32 // for text, lists and maps: 0, then each row's end in data or in the child
 
 	spareData, spareEnds spares
 }
@@ -207,7 +207,7 @@ func (b *builder) appendFallback(text []byte, quoted bool) bool {
 	return true
 }
 
-// endRow completes a row of text, a list or a map at a place in data or in the child.
+// endRow completes a row of text, a list or a map. The argument is the row's end, in data or in the child.
 func (b *builder) endRow(end int) {
 	b.ends = append(b.ends, int32(end))
 	b.rows++
@@ -262,7 +262,7 @@ func (b *builder) appendNull() {
 	}
 }
 
-// truncate keeps the first rows, and drops the rest, also an incomplete nested value.
+// truncate keeps the given number of rows. It drops later rows, and any incomplete nested value.
 func (b *builder) truncate(rows int) {
 	b.rows = rows
 	for len(b.nulls) > 0 && int(b.nulls[len(b.nulls)-1]) >= rows {

@@ -11,8 +11,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// convert appends the table's rows to the columns, in place of any that it has appended before.
-// It returns the values that don't fit, by the index of their row.
+// convert parses the table's rows into the columns. It replaces the rows of an earlier call for the same table. It
+// returns the values that don't fit, by the index of their row.
 func (d *Decoder) convert() (misfits map[int]Misfits) {
 	s := &d.csv
 	refuse := func(row int, m Misfit) {
@@ -56,7 +56,7 @@ type cells struct {
 	*Dialect
 	text    []byte
 	rows    []row
-	ends    []uint32 // the table's, from this field on
+	ends    []uint32 // the table's ends, starting at this field
 	quoted  bool     // cells may be in quotes
 	doubled bool     // cells may have doubled quotes
 	returns bool     // cells may end in carriage returns

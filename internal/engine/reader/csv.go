@@ -34,7 +34,7 @@ type csvState struct {
 	lines  []uint32 // where the records end
 	table  table
 	bad    []badRow
-	copied []byte // the table's text, if that is not the block's
+	copied []byte // the table's text, if it had to be copied from the block
 }
 
 // table locates the fields of CSV records. One byte separates each field from the next.
@@ -117,8 +117,8 @@ func (s *csvState) start(text []byte, raw bool) *table {
 	return &s.table
 }
 
-// splitByMasks is the fast way to fill the table. It returns false for text that needs
-// splitByScanning. Made are the scanner's masks of the text, or nil.
+// splitByMasks is the fast way to fill the table. It returns false for text that needs splitByScanning. The argument
+// made has the masks that the scanner has already computed for the text, or is nil.
 func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	s := &d.csv
 	if made != nil {
@@ -148,8 +148,8 @@ func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	return int(r.from), true
 }
 
-// addUsualRows adds rows for some line ends, from r on, as long as they have width fields. It returns
-// the other line ends, and the start of their first row.
+// addUsualRows adds a row for each line end, beginning with r, and stops at the first line that doesn't have `width`
+// fields. It returns the remaining line ends, and the start of the next row.
 func (t *table) addUsualRows(lines []uint32, r row, width uint32) ([]uint32, row) {
 	t.rows = slices.Grow(t.rows, len(lines))
 	rows, ends, size, n := t.rows[len(t.rows):][:len(lines)], t.ends, uint32(len(t.text)), 0
@@ -165,8 +165,8 @@ func (t *table) addUsualRows(lines []uint32, r row, width uint32) ([]uint32, row
 	return lines[n:], r
 }
 
-// addOddRow handles a record that has another number of fields than the file. It returns false
-// if the record is good but the table can't show it, as when fields are missing.
+// addOddRow handles a record with the wrong number of fields. It returns false if the record is valid but needs
+// splitByScanning, as when missing fields must be padded.
 func (d *Decoder) addOddRow(r row) bool {
 	s, fields, filled := &d.csv, 0, 0
 	record := s.table.text[r.from:r.to]

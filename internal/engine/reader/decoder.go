@@ -39,8 +39,8 @@ type Column struct {
 	Key string
 	// TimeFormat is the strptime format of dates and times; empty for ISO 8601.
 	TimeFormat string
-	// Guessed means that the type comes from a sample. Values that would lose information in it,
-	// such as numbers with leading zeros or integers that a DOUBLE would round, then don't fit.
+	// Guessed means that the type comes from a sample. A value then doesn't fit if the type would lose information,
+	// such as a number's leading zeros, or the last digits of a long integer in a DOUBLE.
 	Guessed bool
 	// OfSchema means that the type comes from a schema, and later schemas may have wider ones. A number that the type
 	// would round then doesn't fit.
@@ -50,13 +50,14 @@ type Column struct {
 	Empty bool
 	// Closed makes a record bad if a JSON object in this column has a field that its STRUCT lacks.
 	Closed bool
-	// Versions are the decimals of the sample, with spaces between them, if they may be version numbers.
-	// The same number in another text, as 1.10 beside 1.1, doesn't fit the guessed type.
+	// Versions lists the sample's decimals, separated by spaces, if they may be version numbers. A later value doesn't
+	// fit if it spells one of these numbers differently, as 1.10 does for 1.1.
 	Versions string
 	// OrderGuessed means that nothing shows whether TimeFormat has the right order of day and month.
 	OrderGuessed bool
 
-	// Doubt and Date are results of detection, for notes. Date is a value in a guessed TimeFormat.
+	// Doubt and Date are results of detection, which notes show. Date is an example of a value in the guessed
+	// TimeFormat.
 	Doubt Doubt
 	Date  string
 }
@@ -70,7 +71,7 @@ type Options struct {
 	Fields []string
 	// Closed makes a JSON object bad if it has a field that is not in Fields.
 	Closed bool
-	// NotesUnknown keeps a record that a Closed option or column would make bad. Its fields are in Batch.Ignored.
+	// NotesUnknown keeps a record with unknown fields, although Closed is set. Batch.Ignored lists these fields.
 	NotesUnknown bool
 	// AnyValues means that JSON records are values of any kind, even if no Record column is wanted.
 	AnyValues bool
@@ -109,8 +110,8 @@ type Misfit struct {
 	// Type is the type that the value should have: the column's, or a part of it if that is nested.
 	Type  string
 	Value string
-	// Wider is a type that holds the column's values and this one without loss. It is VARCHAR for a
-	// value that the type would change, such as 007, and empty in other cases where only text would do.
+	// Wider is a type that holds the column's values and this value without loss. If the column's type would change
+	// the value, as with 007, Wider is VARCHAR. In other cases that need text, it is empty.
 	Wider string
 	// Format is the TimeFormat that the value has, if it shows that the guessed order of day and
 	// month is wrong.
@@ -184,7 +185,7 @@ type Decoder struct {
 	limit    int        // of records in a batch, bad ones included
 
 	file  *File // of the block that is being added
-	batch Batch // so far; it has an offset for each row
+	batch Batch // the batch so far, with an offset for each row
 	csv   csvState
 	json  jsonState
 
@@ -209,7 +210,7 @@ func NewDecoder(o Options) *Decoder {
 	return d
 }
 
-// leaves returns how many values a NULL takes.
+// leaves returns how many values one NULL adds to a builder and its children.
 func (b *builder) leaves() int {
 	if b.size > 0 {
 		return 1 + min(b.size*b.children[0].leaves(), maxPadding)

@@ -17,7 +17,7 @@ type Sample struct {
 
 // Given holds a job's CSV options. Detection keeps them.
 type Given struct {
-	// Dialect has the given values. Its fields without a flag below are never detected.
+	// Dialect has the job's values. Only the fields that have a flag below can be detected.
 	Dialect
 	// These flags say which fields of Dialect are given.
 	HasDelimiter, HasQuote, HasEscape, HasComment, HasLineEnd, HasSkip, HasHeader bool
@@ -47,7 +47,7 @@ func DetectCSV(samples []Sample, given Given) *Table {
 			d.Delimiter = string(m[1])
 		}
 	}
-	// The leader goes first: a file with a single line is weak evidence.
+	// The leader is the sample that decides on the header. It should have two lines, since one line is weak evidence.
 	firstWith := func(lines int) int {
 		return slices.IndexFunc(samples, func(s Sample) bool {
 			return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()})+1 >= d.Skip+lines
@@ -86,7 +86,7 @@ type trial struct {
 	layouts []*layout // one for each sample
 	lost    int       // records that are bad or skipped
 	flawed  int       // records that break the rules for quotes
-	quoted  int       // fields in quotes, in the other records
+	quoted  int       // quoted fields in the records that are not flawed
 	spans   bool      // a record has several lines
 	fields  int       // the sum of the samples' widths
 }
@@ -123,8 +123,8 @@ func (d *detector) contains(s string) bool {
 	return slices.ContainsFunc(d.samples, func(sample Sample) bool { return bytes.Contains(sample.Text, []byte(s)) })
 }
 
-// delimiters returns the candidates that occur in the samples. It adds one absent candidate,
-// which makes each line one field.
+// delimiters returns the candidates that occur in the samples. It adds one candidate that doesn't occur, to try the
+// reading in which each line is one field.
 func (d *detector) delimiters() (list []string) {
 	if d.HasDelimiter {
 		return []string{d.Delimiter}
@@ -207,8 +207,8 @@ func (d *detector) try(delimiter string, quote, escape byte) *trial {
 	return t
 }
 
-// compare is positive if a has the better delimiter. Several columns with bad records are better
-// than one column without.
+// compare is positive if trial a has the better delimiter. Several columns with some bad records are better than a
+// single column with none.
 func (d *detector) compare(a, b *trial) int {
 	count := func(is bool) int {
 		if is {
@@ -275,7 +275,7 @@ func (d *detector) table(best *trial) *Table {
 	if !d.HasComment && !slices.ContainsFunc(best.layouts, (*layout).hasHashRecord) {
 		// Comments at the top are a preamble if that is enough: a later record may begin with #.
 		varies := slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.skip() != leader.skip() })
-		// Without a header, nothing would show that a file outside the sample has fewer of them.
+		// Without a header, a file outside the sample could have fewer such lines, and would silently lose records.
 		if varies = varies || !t.Header && len(best.layouts) > 1 && leader.skip() > 0; varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
 			t.Comment, t.Skip = '#', d.Skip
 		} else if slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.comments }) {

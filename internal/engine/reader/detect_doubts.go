@@ -9,8 +9,8 @@ import (
 	"unicode/utf8"
 )
 
-// doubtsHeader reports whether the sample leaves open if its first record is a header. Is and
-// evident are the result of header.
+// doubtsHeader reports whether it is uncertain that the sample's first record is a header. The arguments are the
+// results of header.
 func (l *layout) doubtsHeader(is, evident bool) bool {
 	records := l.body()
 	if l.HasHeader || len(records) == 0 {
@@ -42,7 +42,7 @@ func (l *layout) doubtsHeader(is, evident bool) bool {
 	return likeName && !likeValue
 }
 
-// sameFirstRecords reports whether several samples begin with one record, and go on differently.
+// sameFirstRecords reports whether all samples begin with the same record, but differ after it.
 func (t *trial) sameFirstRecords() bool {
 	first, differ := t.layouts[0].body(), false
 	for _, l := range t.layouts[1:] {
@@ -82,7 +82,7 @@ var textTraits = []func(text string) bool{
 	func(text string) bool { return strings.Contains(text, "_") },
 }
 
-// manyValues is the number of values from which equal lengths and repeats are no accident.
+// manyValues is how many values are needed before equal lengths or repeated values count as evidence.
 const manyValues = 8
 
 // standsOut reports whether a field is written unlike all the values below it, or is missing
@@ -106,7 +106,7 @@ func standsOut(field string, values []string) bool {
 // rareDelimiters are never detected, since values often have them.
 var rareDelimiters = []string{"\x01", "\x1f", "^", "~", "#", "§", "¦", "::"}
 
-// proseDelimiters are rare delimiters that prose has too.
+// proseDelimiters are rare delimiters that also occur in ordinary sentences.
 var proseDelimiters = []string{Whitespace, ":"}
 
 // RareDelimiterIn returns a delimiter inside a record that detection never chooses; "" if there is none.
@@ -160,8 +160,8 @@ func (d *detector) betterDelimiter(chosen *layout) string {
 	return ""
 }
 
-// rareDelimiter returns a delimiter that makes a table of one column of text; "" if there is none.
-// Prose has spaces and colons too, so the table must be aligned, or have numbers or times.
+// rareDelimiter returns a delimiter that would turn a single column of text into a table; "" if there is none. Spaces
+// and colons also occur in sentences, so with these the table must be aligned, or have numbers or times.
 func (d *detector) rareDelimiter(one *trial) string {
 	whole := one.layouts[0]
 	records := whole.body()
@@ -205,10 +205,11 @@ func (d *detector) otherSkip(best *trial, trials []*trial) int {
 	return 0
 }
 
-// laterTable returns the place of a table that ends the sample, and begins below the chosen one; 0 if there is
-// none. It needs two of three signs: a blank line above it, an evident header, and more columns than the chosen one.
+// laterTable looks for a second table that begins below the chosen one and reaches the sample's end. It returns that
+// table's offset, or 0. It needs two of three signs: a blank line above the table, an evident header, and more columns
+// than the chosen table.
 func (l *layout) laterTable(chosen *layout) int {
-	from := len(l.records) - 1 // of the last records that have one width
+	from := len(l.records) - 1 // the first of the final records that all have the same width
 	for from > 0 && l.records[from-1].fields == l.records[from].fields && !l.records[from-1].flawed {
 		from--
 	}

@@ -39,8 +39,9 @@ func (l *layout) hasEvidentHeader(records []shape) bool {
 	return evident
 }
 
-// compareFirst compares the first record with those below. It is a header if a field doesn't look
-// like its column, and a record if a number or time does. Text above text is a header.
+// compareFirst decides whether the first record is a header, by comparing it with the records below. It is a header if
+// a field looks unlike its column. It is data if it has a number or a time above a column of the same kind. If all
+// columns are text, it is a header.
 func (l *layout) compareFirst(records []shape) (is, evident bool) {
 	width := records[0].fields
 	// One field above a wider table is a title that could not be skipped.
@@ -178,8 +179,8 @@ func (l *layout) rules() *guessRules {
 	return l.types
 }
 
-// StartsWithHeader reports whether a file of a table without a header has one all the same: its
-// first record has a new word above each column of numbers, times or truth values.
+// StartsWithHeader reports whether a file has a header, although the table's dialect has none. That is so if its first
+// record has a word above each column of numbers, times or booleans, and that word is not among the column's values.
 func (t *Table) StartsWithHeader(s Sample) bool {
 	text, l := t.Records(s).Text, t.leader
 	names, _ := t.Fields(text[:max(t.End(text, true), 0)])

@@ -7,9 +7,9 @@ import (
 )
 
 const (
-	// fewestRecords are read of a sample even if they exceed the window.
+	// fewestRecords is the minimum number of records to read from a sample, even if they exceed the window.
 	fewestRecords = 20
-	// shortPreamble is how many lines a preamble may have beyond the length of its table.
+	// shortPreamble is by how many lines a preamble may be longer than its table.
 	shortPreamble = 8
 	// longestPreamble is the most lines that a preamble may have, comments aside.
 	longestPreamble = 100
@@ -105,8 +105,8 @@ func (l *layout) scan(sample Sample, window int) {
 // fits reports whether a record has a number of fields. Surplus empty ones are ignored.
 func (l *layout) fits(r shape, width int) bool { return r.filled <= width && width <= r.fields }
 
-// preamble returns the number of lines above a header. They all have fewer fields than the
-// header, and are no table of their own: no two have the same number of several fields.
+// preamble returns the number of lines above a header. Each of these lines must have fewer fields than the header.
+// They must not look like a table themselves: no two may have the same number of fields, unless that is one.
 func (l *layout) preamble(records []shape) int {
 	seen, widest := map[int]bool{}, 0
 	for i, r := range records[:min(len(records), longestPreamble)] {
@@ -121,8 +121,8 @@ func (l *layout) preamble(records []shape) int {
 	return 0
 }
 
-// beginsTable reports whether records are a header and its table, below a preamble of a length
-// and a width. If the header is text above text, the table must be flawless and longer.
+// beginsTable reports whether records are a header and its table. Length and width describe the preamble above them.
+// If the header is only text above text, the table must have no bad record, and be at least as long as the preamble.
 func (l *layout) beginsTable(records []shape, length, width int) bool {
 	rows := 0
 	for _, r := range records[1:] {

@@ -72,12 +72,12 @@ func usualFormats(typ string) (all []timeFormat) {
 type guess struct {
 	rules    *guessRules // may be nil until a value is added
 	ruledOut typeSet
-	seen     bool // a value was added, other than one that mayBeName
+	seen     bool // a value was added for which mayBeName is false
 	fraction bool // a number was not written as an integer
 	nanos    bool // a time has digits beyond microseconds
 	decimals decimals
-	name     string // the first number that mayBeName
-	code     string // the first value that is a code only by its exponent
+	name     string // the first number for which mayBeName is true
+	code     string // the first value such as 12e3, whose exponent suggests a code
 	date     string // a value in one of the rules' formats; if possible, one whose order matters
 }
 
@@ -292,8 +292,8 @@ func (r *guessRules) timeTypes(value []byte, wanted typeSet) (types typeSet) {
 	return types
 }
 
-// isVersion reports whether a value is three numbers that are a date only with a stretch: 1.2.10 or
-// 2026.1.5, but not 1.2.2026 or 01.02.10.
+// isVersion reports whether three numbers with dots are more likely a version than a date. That is true of 1.2.10 and
+// 2026.1.5, but not of 1.2.2026 or 01.02.10.
 func isVersion(value []byte) bool {
 	first, rest := cutDigits(value)
 	if len(rest) == 0 || rest[0] != '.' {

@@ -28,7 +28,7 @@ type jsonState struct {
 	layout jsonLayout
 
 	ignored []Ignored // the unknown fields so far
-	taken   int       // how many of them are in earlier batches
+	taken   int       // how many of these fields earlier batches have reported
 
 	// These belong to the current record.
 	misfits     Misfits

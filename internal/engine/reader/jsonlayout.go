@@ -13,7 +13,7 @@ import (
 type jsonLayout struct {
 	pieces       []jsonPiece // empty if there is no layout
 	absent       int         // how many columns the layout has no value for
-	hits, misses int         // of lines in the current batch
+	hits, misses int         // the lines of the current batch that matched, and that didn't
 }
 
 // jsonPiece is up to 16 bytes of a layout, and the value after them.
@@ -37,7 +37,7 @@ const (
 // maxLayoutBytes is the length of the longest line that gives a layout.
 const maxLayoutBytes = 16 << 10
 
-// pays reports whether enough lines of the batch have matched.
+// pays reports whether enough lines of the batch have matched to keep using the layout.
 func (l *jsonLayout) pays() bool { return l.misses <= 16+l.hits/2 }
 
 // restart begins a batch. It drops a layout that didn't pay.
@@ -60,8 +60,9 @@ func (l *jsonLayout) add(text []byte) *jsonPiece {
 	}
 }
 
-// learn takes the layout of a good line, if that is one object whose wanted keys are exact and
-// belong to one column each. Unwanted objects inside it become part of the layout.
+// learn makes a valid line's layout the current one. The line must be one object. Each wanted key must match its
+// column's key exactly, and belong to only one column. The keys of nested objects that no column wants become a part
+// of the layout.
 func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 	p, last := jsonParser{text: line}, 0
 	l.absent = len(fields.nodes)

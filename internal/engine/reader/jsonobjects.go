@@ -37,7 +37,7 @@ type jsonObject struct {
 
 	steps  map[string]*jsonStep // by their text
 	cached int                  // roughly the bytes of steps
-	start  jsonStep             // its next is the first step of the last object
+	start  jsonStep             // start.next is the first step of the previous object
 }
 
 // maxCachedSteps bounds the memory for the steps of unknown keys in one jsonObject, in bytes.
@@ -49,11 +49,11 @@ const maxCachedSteps = 256 << 10
 type jsonStep struct {
 	text    string
 	words   [2]uint64 // the text, if it has at most 16 bytes
-	masks   [2]uint64 // of its bytes in words
+	masks   [2]uint64 // select the bytes of words that the text fills
 	next    *jsonStep // the step that followed this one last time
 	node    *jsonNode // nil if the value is not wanted
 	inexact bool      // the key differs from the node's by case
-	unknown *string   // the key, while it is to be noted
+	unknown *string   // an unknown key that is not reported yet; otherwise nil
 }
 
 func (s *jsonStep) setText(text []byte) {

@@ -52,9 +52,9 @@ type jsonShape struct {
 type shapeField struct {
 	jsonShape
 	key        string
-	backslash  bool // the key has one, so it is not written as it is
-	count      int  // of the objects that have the field
-	lastObject int  // the number of the last one
+	backslash  bool // the key contains a backslash, so its JSON text differs from it
+	count      int  // the number of objects that have the field
+	lastObject int  // the number of the last object that had it
 }
 
 func (s *jsonShape) elements() *jsonShape {
@@ -140,8 +140,8 @@ func (s *jsonShape) allFields() *jsonShape {
 	return all
 }
 
-// similarity returns how much of a merged shape one of its parts has, up to 1. It is minus
-// infinity if the part would lose its type.
+// similarity returns the fraction of a merged shape that one of its parts covers, up to 1. It returns minus infinity
+// if the merge would change the part's type.
 func (s *jsonShape) similarity(part *jsonShape) float64 {
 	switch {
 	case part.kinds == 0:
@@ -174,8 +174,8 @@ func (s *jsonShape) column(c Column) Column {
 
 // typeNamer names the type of one column.
 type typeNamer struct {
-	other bool   // a part in doubt gets its other type
-	has   string // of the first Doubt
+	other bool   // use Doubt.Other for each doubtful part of the type
+	has   string // Doubt.Has of the first doubtful part
 }
 
 func (t *typeNamer) name(s *jsonShape, depth int) string {
@@ -198,7 +198,7 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 	return "VARCHAR" // all values are null, and later ones of any kind can be read as text
 }
 
-// guessed returns the result of a guess, or the type text if it is VARCHAR.
+// guessed returns the type that a guess has found. In place of VARCHAR, it returns the argument text.
 func (t *typeNamer) guessed(g *guess, text string) string {
 	typ, _ := g.result()
 	doubt := g.doubt()

@@ -38,8 +38,8 @@ func (b *Block) Next(d *Dialect) (record []byte, offset int64) {
 	return record, offset
 }
 
-// addMessages adds some of a block's messages, and returns the rest. The rows first get their places in the
-// block, which then lead to their messages.
+// addMessages adds some of a block's messages, and returns the rest. Each row first gets its byte offset in the block,
+// which is then replaced by the offset of its message.
 func (d *Decoder) addMessages(block Block) (rest Block) {
 	rows, bad := len(d.batch.offsets), len(d.batch.Bad)
 	used := d.addValues(Block{Text: block.Text, Messages: block.Messages})

@@ -42,7 +42,7 @@ func ISODate(value, format string) string {
 	return time.Unix(m.seconds, 0).UTC().Format(time.DateOnly)
 }
 
-// having returns the formats that have an order.
+// having returns the set of formats that have the given order.
 func (r *guessRules) having(order dateOrder) (types typeSet) {
 	for i, f := range r.formats {
 		if orderOf(f.format) == order {
@@ -55,7 +55,7 @@ func (r *guessRules) having(order dateOrder) (types typeSet) {
 // tableOrder is the one order of day and month in a table.
 type tableOrder struct {
 	same, other typeSet // the formats with this order, and the formats with the opposite order
-	// shown means that the job's format or a column allows no other order.
+	// shown means that the order is certain: the job's format or a column's values allow no other.
 	shown bool
 }
 
@@ -100,7 +100,7 @@ func (o tableOrder) apply(g *guess, c *Column) {
 	c.Date, c.OrderGuessed = g.date, !o.shown && left&-left&o.same != 0
 }
 
-// hidesOrder reports whether a date's first two numbers are equal.
+// hidesOrder reports whether a date's first two numbers are equal, so that it reads the same in both orders.
 func hidesOrder(date []byte) bool {
 	first, rest := cutDigits(date)
 	second, _ := cutDigits(rest[min(1, len(rest)):])

@@ -69,7 +69,7 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 		if s.err != io.EOF {
 			size, _, m = s.dialect.whole(text, false)
 		}
-		// A quote near a record's end is given up only MaxRecord bytes later.
+		// An unclosed quote is recognized only MaxRecord bytes later, so a record's end may take twice that much text.
 		endless := size == 0 && int64(len(text))/2 > s.dialect.MaxRecord+1
 		allowed := s.dialect.allowed(text[:size])
 		switch {

@@ -75,12 +75,12 @@ func (s seeker) unquotedStart(cut int64) (int64, error) {
 	case s.Format != Lines || s.RecordStart == nil:
 		return line + 1, nil
 	}
-	// The newline alone stands for the record that the cut falls into.
+	// Start at the newline, which stands in for the record that contains the cut.
 	return s.follow(s.from(line), line, line+1)
 }
 
-// prove returns the first record start at or after cut, if both readings of the line at the
-// given place lead to the same one. Quote is the place of the first quote after that.
+// prove reads from a line's start twice: as if it were outside quotes, and inside. If both readings give the same
+// first record start at or after cut, it returns that. Quote is the offset of the first quote after the line's start.
 func (s seeker) prove(line, quote, cut int64) (start int64, proven bool, err error) {
 	if start, err = s.follow(s.from(line), line, cut); err == nil && start <= quote {
 		return 0, false, nil // the other reading is still inside quotes there

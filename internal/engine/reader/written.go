@@ -80,8 +80,8 @@ func (n numeral) isRounded(value float64) bool {
 	return value == 0 || len(significant) > limit && significant != printed(-1) && significant != printed(len(digits)-1)
 }
 
-// hasDigitsOf quickly recognizes most numerals that are a DOUBLE's exact digits, as numpy writes
-// them. Printing that many digits would take ten times as long as reading them.
+// hasDigitsOf is a fast test for whether a numeral has the exact digits of a DOUBLE, as numpy writes them. It may miss
+// some. The full test prints the DOUBLE, which takes ten times as long as parsing it.
 func (n numeral) hasDigitsOf(value float64) bool {
 	const exactPowers = 22 // a DOUBLE holds the powers of ten up to this one
 	places := len(n.fraction) - n.exponent
@@ -102,7 +102,7 @@ const mostDecimals = 1000
 type decimals struct {
 	texts  []string        // each once
 	known  map[uint64]bool // the digits and places of texts
-	amount bool            // one is written as no version is: -1.5, 2.05, 2.00 or 1.5e3
+	amount bool            // a value is written unlike a version: -1.5, 2.05, 2.00 or 1.5e3
 	added  int
 }
 
@@ -140,8 +140,8 @@ func (d *decimals) twins() []string {
 	return nil
 }
 
-// tenth returns two texts such as 1.9 and 1.10, which have another order as numbers than as
-// versions; nil if there are none.
+// tenth returns two texts such as 1.9 and 1.10, which sort differently as numbers and as versions; nil if there are
+// none.
 func (d *decimals) tenth() []string {
 	for _, text := range d.texts {
 		whole, fraction, _ := strings.Cut(text, ".")
@@ -161,8 +161,8 @@ func (d *decimals) tenth() []string {
 // mostMinor is the highest number after the point in a series of versions. Prices and measurements spread further.
 const mostMinor = 39
 
-// series returns a text such as 3.10, and one beside it that suggests versions: the next one, 3.11, or one with
-// fewer places, such as 2.7. It returns nil if there are none.
+// series looks for a text such as 3.10 together with another that suggests versions: the next one (3.11), or one with
+// fewer places (2.7). It returns both, or nil.
 func (d *decimals) series() []string {
 	minorOf := func(text string) string { return text[strings.IndexByte(text, '.')+1:] }
 	isHigh := func(text string) bool { n, err := strconv.Atoi(minorOf(text)); return err != nil || n > mostMinor }
@@ -196,10 +196,10 @@ func (d *decimals) doubtByName(column string) Doubt {
 	return Doubt{}
 }
 
-// versions finds the twins of Column.Versions among later values.
+// versions finds later values that spell a number of Column.Versions differently, such as 1.10 for 1.1.
 type versions struct {
-	written map[string]string // by the text without its last zeros
-	// tails has the last two bytes that a twin can have. It spares most values the lookup.
+	written map[string]string // the sample's spelling of each number, by that text without trailing zeros
+	// tails marks the last two bytes that another spelling can have. Most values fail this test, and need no lookup.
 	tails [256]bool
 }
 

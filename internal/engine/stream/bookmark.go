@@ -19,11 +19,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Each lease copies the checkpoint from which it starts into the stream's bookmark, while it processes records. It
-// writes its own checkpoint only after that. So the bookmark is at most one checkpoint behind, and the sink's mark has
-// all that a later job needs to catch up from there.
+// Each lease copies its starting checkpoint into the stream's bookmark, while it processes records. It writes its own
+// checkpoint only after that copy is complete. So the bookmark is at most one checkpoint behind, and a later job can
+// catch up from there with the sink's mark.
 
-// The bookmark's part has two objects, or none before the first checkpoint.
+// A stream's part of a bookmark has two objects: the plan and the checkpoint. It has none before the first checkpoint.
 const (
 	bookmarkPart                 = "stream"
 	planObject, checkpointObject = 0, 1
@@ -43,9 +43,10 @@ func checkpointIn(s store.Store, d *bookmark.Draft) opener {
 	}
 }
 
-// Earlier returns the plan of the job that has written a bookmark's checkpoint, and a test of whether a step can
-// load that checkpoint's state. Both are nil if there is no checkpoint. Earlier refuses an output that lacks results
-// from before the checkpoint. The marker can't show that, since it stays while a job runs.
+// Earlier describes the job that wrote a bookmark's checkpoint. It returns that job's plan, and a function that
+// reports whether a step can load the checkpoint's state. Both are nil if there is no checkpoint. Earlier fails if the
+// output lacks results from before the checkpoint. The output's marker can't show that, because it doesn't change
+// while a job runs.
 func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error) {
 	open := checkpointIn(s, d)
 	if open == nil {
@@ -98,8 +99,8 @@ func checkOutput(ctx context.Context, d *bookmark.Draft, saved *progress, output
 	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, kind.New("output", d.GetOutput(), "bookmark", id, "problem", problem))
 }
 
-// startOf returns the checkpoint from which a lease starts, or nil. A job starts from its bookmark, unless it shares
-// that with the job that it replaces, whose own checkpoint may be newer.
+// startOf returns the checkpoint from which a lease starts, or nil. A job's first lease starts from the bookmark. If
+// the job replaces another with the same bookmark, it starts from that job's checkpoint, which may be newer.
 func (s *step) startOf(ctx context.Context, a *processor.Attempt, in processor.Input) (open opener, _ error) {
 	if len(in.Parts) > 0 {
 		open = in.Parts[0].Open
@@ -126,7 +127,7 @@ func (k *keeper) checkBookmark(ctx context.Context) (err error) {
 	return err
 }
 
-// publish makes a checkpoint the bookmark's.
+// publish copies a checkpoint and the plan into the bookmark.
 func (k *keeper) publish(ctx context.Context, checkpoint io.Reader) error {
 	of := k.job.GetPlan()
 	plan, err := proto.Marshal(&workpb.Plan{Format: of.GetFormat(), Columns: of.GetColumns(), FileEncoding: of.GetFileEncoding()})
@@ -161,7 +162,7 @@ func (l *lease) beginPublishing(open opener) (wait func() error) {
 	return wait
 }
 
-// saveLast is save for a job's last checkpoint, which no later lease can publish.
+// saveLast writes a job's last checkpoint, and also copies it into the bookmark, because no later lease will.
 func (l *lease) saveLast(out io.Writer) error {
 	from, to := io.Pipe()
 	published := make(chan error, 1)

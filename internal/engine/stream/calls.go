@@ -19,12 +19,12 @@ import (
 const (
 	// maxLanes limits the concurrent calls of functions that share a process.
 	maxLanes = 1024
-	// lanesPerSlot is the number of such calls for which a stream may get one more slot, like a job that ends.
+	// lanesPerSlot is how many concurrent calls entitle a stream to one more slot. Finite jobs have the same rule.
 	lanesPerSlot = 64
 )
 
-// lanes returns how many slices one slot may run at once. That is 1, unless the calls of each of the stream's
-// functions share a process. Then all slots divide that number among them.
+// lanes returns how many slices may run at once on one slot. It is 1, unless each function of the stream runs its
+// calls in a shared process. In that case it is the total concurrency, which the slots divide among them.
 func lanes(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	if !spreads(plan) {
 		return 1
@@ -40,8 +40,8 @@ func lanes(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	return n
 }
 
-// takeCalls takes about most bytes of records that came before a time. It rounds them up to whole calls of a
-// function with a size.
+// takeCalls takes records that arrived before a time from the buffer, up to about `most` bytes. If a function has a
+// batch size, it takes more records to fill the last call.
 func (k *keeper) takeCalls(most int64, before time.Time) []sources.Piece {
 	size := 0
 	for _, step := range k.plan.GetRows() {
@@ -54,8 +54,8 @@ func callsUsersCode(step *workpb.Step) bool {
 	return step.GetCommand() != nil || step.GetPython() != nil || step.GetFunction() != nil
 }
 
-// mayProbe reports whether the failed calls of some steps may be repeated until an outage is over. A probe runs
-// all of the steps, so one with `retries: 0` forbids it.
+// mayProbe reports whether failed calls may be repeated until an outage is over. A probe runs all of the steps, so a
+// single step with `retries: 0` forbids probes.
 func mayProbe(steps []*workpb.Step, spec *pb.JobSpec) bool {
 	runsOnce := func(step *workpb.Step) bool {
 		retries := jobspec.AllLimits(spec).OfStep(step).Retries
@@ -88,20 +88,20 @@ type callingStep struct {
 	processor.Step
 	planned      *workpb.Step
 	rules        processor.CallRules
-	sliceTimeout time.Duration // of a step that doesn't time its own calls; 0 for none
+	sliceTimeout time.Duration // for a step that doesn't time its own calls; 0 means no limit
 }
 
 // number identifies the step in a queue.Steps.
 func (c *callingStep) number() int { return int(c.planned.GetJobStage() % queue.MaxSteps) }
 
-// Run runs the step over one slice, and reports to the context's watch.
+// Run runs the step over one slice. It reports the calls' results to the watch in ctx, if there is one.
 func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own, rules := *a, c.rules
 	w, watched := ctx.Value(watchKey{}).(*watch)
 	if !watched {
 		w = &watch{}
 	}
-	var passed atomic.Int64 // records
+	var passed atomic.Int64 // the number of records that have passed the step
 	if w.holds {
 		rules.BeforeSkip = func(at processor.Mark, f *processor.Failure) error { return w.beforeSkip(c, at, f) }
 		own.MaySkip, own.MaySkipRuns = true, true // Skip applies the job's limit
@@ -154,7 +154,8 @@ func (k *keeper) checkFirstRecords(got *answer) error {
 	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (--max-bad allows that): %s", k.Failed, got.bad[0].Reason)
 }
 
-// allMayFail reports whether checkFirstRecords doesn't apply. All runs of a program for each record may fail.
+// allMayFail reports whether a job may continue although all of its first records fail. For example, a program that
+// runs once for each record may fail every time.
 func (k *keeper) allMayFail() bool {
 	each := slices.ContainsFunc(k.plan.GetRows(), func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
 	return each || !spreads(k.plan) || k.job.GetSpec().GetLimits().GetMaxBad() != nil

@@ -23,7 +23,7 @@ func (l *lease) finalizePending() error {
 	return l.finalize(l.kept.takePending(l.ctx))
 }
 
-// takePending streams the rows of the pending groups, which then count as written.
+// takePending streams the rows of the pending groups, and marks these groups as written.
 func (k *kept) takePending(ctx context.Context) processor.Records {
 	if k.pending = false; k.groups != nil {
 		return k.groups.Pending(keyed.Forever)
@@ -65,7 +65,7 @@ func (k *kept) beginPending(ctx context.Context) error {
 	return k.db.Exec(ctx, "CREATE OR REPLACE TABLE touched ("+duckdb.ColumnList(k.keys())+")")
 }
 
-// touch makes the groups of new rows pending. Indexed groups note their keys when the rows are added.
+// touch marks the groups of new rows as pending. keyed.Groups does that itself, when the rows are added.
 func (k *kept) touch(ctx context.Context, rows processor.Records) error {
 	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 || k.groups != nil {
 		return err
@@ -91,7 +91,7 @@ const (
 	ofWritten = "ANTI"
 )
 
-// from returns the FROM clause for the rows ofPending or ofWritten groups.
+// from returns a FROM clause that selects the rows of the pending groups (ofPending), or of the others (ofWritten).
 func (k *kept) from(join string) string {
 	if len(k.keys()) == 0 {
 		return fmt.Sprintf("FROM (FROM kept WHERE %t)", join == ofPending)

@@ -23,46 +23,48 @@ import (
 type progress struct {
 	// Name is unique to a checkpoint.
 	Name string
-	// Job is the job that began the state, and Plan identifies the steps that build it.
+	// Job is the ID of the job that began the state. Plan is a digest of the steps that build the state.
 	Job, Plan string
 	// Spec identifies the source, stages and sink of the job that last owned the sink.
 	Spec string `json:",omitempty"`
 	// Window identifies the length and origin of the windows.
 	Window string `json:",omitempty"`
-	// Inherited identifies the replaced job's mark that is already included.
+	// Inherited identifies the last mark of a replaced job that this progress includes.
 	Inherited string `json:",omitempty"`
 	// Epoch counts the epochs so far.
 	Epoch uint64
-	// Positions of the next records.
+	// Positions has the position of the next record in each fragment.
 	Positions sources.Positions
-	// Early has the records after those positions whose results are written.
+	// Early lists the records beyond Positions whose results are already written.
 	Early []early `json:",omitempty"`
-	// Missing holds the Unix time since which each deleted file is gone. Marks omit it.
+	// Missing maps each deleted file to the Unix time at which it disappeared. Marks omit it.
 	Missing map[string]int64 `json:",omitempty"`
 	// Known describes the files that have positions.
 	sources.Known
 	// Commits counts the sink's commits, and Bookmark is the ID of the bookmark that the last one belongs to.
 	Commits  uint64
 	Bookmark string `json:",omitempty"`
-	// HasState means that a replay is needed from a checkpoint to a later mark.
+	// HasState means that the stream has state, which a replay must rebuild between a checkpoint and a later mark.
 	HasState bool `json:",omitempty"`
 	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
 	Clock *clock.Clock `json:",omitempty"`
 	// Tables describe the snapshots that a checkpoint holds. Marks omit them.
 	Tables map[string]*snapshot `json:",omitempty"`
-	// Types are those of the columns of a checkpoint's state. Only its head has them.
+	// Types are the column types of the state. Only the first line of a checkpoint has them.
 	Types []string `json:",omitempty"`
-	// Grown has the columns of a stream that has outgrown its plan. Only a checkpoint's head has them.
+	// Grown has the input's columns, if a schema has changed them since the plan was made. Only the first line of a
+	// checkpoint has them.
 	Grown []*workpb.Column `json:",omitempty"`
 	// PendingRows is how many of a checkpoint's first rows belong to pending groups.
 	PendingRows int64 `json:",omitempty"`
-	// Ended is a time: the windows that start before it are closed.
+	// Ended is the boundary of the closed windows: all windows that start before this time are closed.
 	Ended clock.Micros
 	// Since is the time before which windows are left out.
 	Since clock.Micros
 	// Over means that the input has ended, and all results are written.
 	Over bool `json:",omitempty"`
-	// Passed means that a record has passed the steps. Failed counts the bad records before it.
+	// Passed is true once any record has gone through the steps without an error. Failed counts the bad records until
+	// then.
 	Passed bool  `json:",omitempty"`
 	Failed int64 `json:",omitempty"`
 	// SoleWriter means that the replaced job writes no more results.
@@ -71,11 +73,11 @@ type progress struct {
 	Sink json.RawMessage `json:",omitempty"`
 }
 
-// adopt continues after the sink's last mark. The results up to the mark are written, so the state must
-// catch up silently.
+// adopt makes the keeper continue after the sink's last mark. The results up to the mark are already written, so the
+// state must catch up without writing them again.
 func (k *keeper) adopt(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
-		if k.old != nil { // its sink keeps no marks
+		if k.old != nil { // the replaced job's sink keeps no marks
 			return k.inherit(ctx, &mark{progress: *k.old})
 		}
 		return nil
@@ -106,7 +108,7 @@ type checkpoint struct {
 	rest *bufio.Reader
 }
 
-// readCheckpoint reads only the head, because a waiting keeper already has the state.
+// readCheckpoint decodes only the progress, and leaves the rest unread. A waiting keeper already has the state.
 func readCheckpoint(from io.Reader) (*checkpoint, error) {
 	c := &checkpoint{head: &progress{}, rest: bufio.NewReader(from)}
 	line, err := c.rest.ReadBytes('\n')
@@ -192,8 +194,8 @@ func (k *keeper) forgetDeleted(now time.Time) {
 	k.missing = missing
 }
 
-// A new keeper repeats the steps' work since the last checkpoint. So a lease ends after shortLease if
-// that work is at least muchWork, and a checkpoint is cheap.
+// After a crash, a new keeper repeats all work since the last checkpoint. To limit that, a lease ends after shortLease
+// if its steps have worked for at least muchWork, and a checkpoint is cheap.
 const (
 	shortLease = 2 * time.Second
 	muchWork   = time.Second
@@ -219,8 +221,9 @@ func (l *lease) worthSaving(now time.Time) bool {
 	return now.Sub(l.started) >= shortLease && l.work >= muchWork && l.savesCheaply()
 }
 
-// forgetEnds drops the ends that no replay needs, at a checkpoint. The previous checkpoint may still be
-// needed. So may earlier ones if leases are short, since a job that replaces this one takes time to prepare.
+// forgetEnds drops the recorded window closes that no replay can need. A replay may still start from the previous
+// checkpoint. If leases are short, it may start from an earlier one, because a job that replaces this one takes time
+// to prepare.
 func (k *keeper) forgetEnds(now time.Time) {
 	if now.Sub(k.savedAt) >= k.every {
 		k.ends = endsAfter(k.ends, k.saved)
@@ -237,7 +240,7 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	return write(to)
 }
 
-// beginSave writes a checkpoint up to the state, and returns that.
+// beginSave writes a checkpoint's progress and tables. It returns a function that writes the state.
 func (k *keeper) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
 	err := k.flush(ctx)
 	if k.webhook != nil && err == nil {

@@ -15,20 +15,20 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// entry is a slice or a close in the queue.
+// entry is an element of the queue: a slice, or an order to close windows.
 type entry = queue.Entry[*task]
 
 // task is the keeper's part of an entry in the queue.
 type task struct {
-	slice *slice // nil in a close
+	slice *slice // nil if the entry closes windows
 	bytes int64
 	cut   time.Time
 
-	answer  *answer // the first one
-	err     error   // came with it
-	written bool    // see writeEarly
+	answer  *answer // the first answer to arrive
+	err     error   // the error that came with that answer
+	written bool    // the results were committed out of order; see writeEarly
 
-	recorded *end // the close that a replay repeats
+	recorded *end // in a replay, the recorded window close that this entry repeats
 }
 
 // part returns a task for some of the slice's records.
@@ -49,9 +49,9 @@ type crew struct {
 	executors map[queue.ExecutorID]executor
 	learn     func(bytes int64, took time.Duration) // called with the first answer of each slice
 	failed    bool                                  // a slice has failed, so later ones are of no use
-	holds     bool                                  // see callMode
+	holds     bool                                  // failed records wait for a retry; see callMode
 	dialect   *reader.Dialect                       // of the slices
-	reason    string                                // why the latest held record has failed
+	reason    string                                // the error of the record that was held last
 
 	lock   sync.Mutex
 	events []func()
@@ -64,7 +64,7 @@ func newCrew(learn func(bytes int64, took time.Duration)) *crew {
 	return c
 }
 
-// post has the keeper's goroutine handle an event.
+// post queues a function for the keeper's goroutine to call.
 func (c *crew) post(event func()) {
 	c.lock.Lock()
 	defer c.lock.Unlock()
@@ -170,7 +170,7 @@ type ownExecutor struct {
 	attempt atomic.Pointer[processor.Attempt]
 }
 
-// renew switches to a new lease, which then holds the programs' files and takes the logs.
+// renew switches the executor to a new lease. From then on, program files and logs belong to that lease.
 func (x *ownExecutor) renew(lease *processor.Attempt) {
 	a := *lease
 	if lease.Programs != nil {

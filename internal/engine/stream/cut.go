@@ -18,8 +18,9 @@ func spreads(plan *workpb.StreamStep) bool {
 	})
 }
 
-// firstSliceBytes returns the size of the first slice. It is one record, because a call may be slow. But a
-// program such as sort sees where its input ends, and should get a few lines together.
+// firstSliceBytes returns the size of the first slice. Usually that is one record, because a call may be slow. A
+// program that reads a whole batch, such as sort, gets a few lines together, because its result depends on where the
+// batch ends.
 func firstSliceBytes(plan *workpb.StreamStep) int64 {
 	readsBatches := func(s *workpb.Step) bool { return s.GetCommand() != nil && !s.GetCommand().GetEach() }
 	if slices.ContainsFunc(plan.GetRows(), readsBatches) {
@@ -56,8 +57,8 @@ func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 	return due, most
 }
 
-// feed cuts the slices that are due, while executors have room. It returns when the next is due, or zero
-// if that depends on news.
+// feed cuts the slices that are due, while executors have room. It returns the time at which the next slice is due.
+// That time is zero if the keeper must wait for records or answers.
 func (l *lease) feed(now time.Time) time.Time {
 	enlarged := l.enlargedSlice()
 	for l.dispatch(now) && !l.halted() {
@@ -72,7 +73,7 @@ func (l *lease) feed(now time.Time) time.Time {
 	return time.Time{}
 }
 
-// dispatch is crew.dispatch outside a replay.
+// dispatch tells the queue whether more slices will follow, and calls crew.dispatch. A replay doesn't use it.
 func (l *lease) dispatch(now time.Time) (room bool) {
 	_, _, ended, failure := l.buffer.Waiting() // the caller's loop handles the failure
 	due, _ := l.nextCut(now)
@@ -81,7 +82,8 @@ func (l *lease) dispatch(now time.Time) (room bool) {
 	return l.crew.dispatch(now)
 }
 
-// enlargedSlice returns the size of slices at which the slots take all waiting bytes; 0 if slices don't grow.
+// enlargedSlice returns the slice size that divides all waiting bytes among the slots. It returns 0 if the stream's
+// slices may not be enlarged.
 func (k *keeper) enlargedSlice() int64 {
 	if !spreads(k.plan) || k.delay > 0 || k.cutsSingly() {
 		return 0
@@ -104,8 +106,8 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 	return true
 }
 
-// passEmpty moves over input without records, for which no slice is due. It would keep its fragments from
-// being idle.
+// passEmpty advances the positions over input that has no records. No slice is cut for such input, so its fragments
+// would otherwise never become idle.
 func (k *keeper) passEmpty() {
 	if k.crew.queue.Len() == 0 {
 		k.pass(k.buffer.TakeEmpty())
@@ -142,7 +144,8 @@ func (u *usualSlice) expect(bytes int64) time.Duration {
 	return transport + time.Duration(u.seconds*max(float64(bytes)/u.bytes, 1)*float64(time.Second))
 }
 
-// blamesRecords reports whether a step's crash counts as a record's fault: the lease is a retry, or none can follow.
+// blamesRecords reports whether a step's crash counts as the fault of a record. It does if this lease is a retry, or
+// if no retry is possible.
 func (l *lease) blamesRecords() bool {
 	spec := l.job.GetSpec()
 	retries := jobspec.AllLimits(spec).OfBatches(l.job.GetStage()).Retries

@@ -16,8 +16,8 @@ import (
 // hasGroups reports whether the state has groups, and not only the keys of a DISTINCT.
 func (k *keeper) hasGroups() bool { return len(k.plan.GetMerge()) > 0 }
 
-// admit adds the rows of an epoch to the state. With a DISTINCT, only the first row of each key counts. If no
-// groups follow, that row becomes a result, except in a replay.
+// admit adds the rows of an epoch to the state. With a DISTINCT, it keeps only the first row of each key. If the query
+// has no groups after the DISTINCT, that row becomes a result, except during a replay.
 func (l *lease) admit(rows []arrow.RecordBatch) error {
 	if l.kept.seen == nil {
 		return l.kept.add(l.ctx, rows)
@@ -46,7 +46,7 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 // firstRows returns the rows whose keys are new, and remembers these keys.
 func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
 	k.kept.seen.Drop(int64(k.Ended)) // later rows of closed windows are late
-	// With ORDER BY, a key's windows are this long. Otherwise the key includes its window, and is in no other.
+	// With ORDER BY, a key is remembered for this long. Without it, the window is a part of the key.
 	distance := k.clock.Late.Microseconds()
 	for _, batch := range batches {
 		keys, starts := k.keyColumns(batch)
@@ -72,7 +72,7 @@ func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ e
 		}
 		first.Records = append(first.Records, picked)
 	}
-	if !k.kept.fits() && k.kept.groups == nil { // groups make room at their next change
+	if !k.kept.fits() && k.kept.groups == nil { // keyed.Groups frees memory at its next change
 		return first, processor.Fatal("the %d keys of DISTINCT don't fit into memory: forget them sooner, "+
 			"as in ORDER BY ts with --late 10m, or raise --max-memory", k.kept.seen.Size().Rows)
 	}
@@ -92,7 +92,7 @@ func (k *keeper) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts
 	return keys, starts
 }
 
-// withRow adds a later row to half-open ranges of rows.
+// withRow adds a row number to a sorted list of half-open ranges. The row must come after all of them.
 func withRow(runs [][2]int64, row int64) [][2]int64 {
 	if len(runs) == 0 || runs[len(runs)-1][1] < row {
 		runs = append(runs, [2]int64{row, row})
@@ -159,7 +159,7 @@ func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *sink.Results) error 
 	return l.afterDistinct(rows[len(rows)/2:], to)
 }
 
-// withoutKeys returns the text of a batch's first row, up to the columns that a DISTINCT has added.
+// withoutKeys returns the text of a batch's first row, without the key columns that a DISTINCT has appended.
 func withoutKeys(row arrow.RecordBatch) []byte {
 	n := 0
 	for n < int(row.NumCols()) && !strings.HasPrefix(row.ColumnName(n), "__key") {

@@ -31,7 +31,7 @@ func (e *execution) consume() error {
 	if err := e.checkFolders(); err != nil {
 		return err
 	}
-	if e.holds && e.plan.GetWindow() != nil { // timed would reorder them, and a failed record must end a prefix
+	if e.holds && e.plan.GetWindow() != nil { // one piece at a time: timed would reorder them, and the run must stop at the first failed record
 		for i := range e.pieces {
 			if err := e.process(e.pieces[i : i+1]); err != nil {
 				return err
@@ -59,7 +59,8 @@ func (e *execution) processByHeader(pieces []sources.Piece) error {
 	return e.process(pieces[from:])
 }
 
-// runPart runs the steps over pieces. It keeps their output and counts only if they pass, or stop at a failed record.
+// runPart runs the steps over pieces. It keeps the output and the counts only if the steps succeed, or stop cleanly at
+// a failed record.
 func (e *execution) runPart(pieces []sources.Piece) error {
 	w := &watch{callMode: e.callMode, locate: func(c *callingStep, at processor.Mark) (after, size int64) {
 		if c.planned != e.plan.GetRows()[0] {
@@ -78,7 +79,7 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 		part.forgetAfter(pieces, size)
 	}
 	switch stoppedAtOnce := w.failed != nil && size == 0; {
-	case stoppedAtOnce: // later steps had no input, and their failure means nothing
+	case stoppedAtOnce: // later steps got no input, so their error is ignored
 		part.made.Release()
 	case err != nil:
 		part.made.Release()
@@ -135,10 +136,10 @@ func (e *execution) process(pieces []sources.Piece) error {
 	return e.a.Skip(format.NewBadRecord(record.Name, record.From, bytes.TrimRight(record.Text, "\r\n"), reason))
 }
 
-// allAlike is how many records may fail before any has passed. More mean that the steps are wrong.
+// allAlike is how many records may fail before the first success. More failures mean that the steps are broken.
 const allAlike = 20
 
-// add takes over the output of a part.
+// add moves the output and the counts of a part's execution into e.
 func (e *execution) add(part *execution) {
 	e.made.Take(&part.made)
 	e.bad = append(e.bad, part.bad...)
@@ -151,8 +152,7 @@ func (e *execution) add(part *execution) {
 	}
 }
 
-// breaks reports whether a record may have caused an error. If this is a retry, or none can follow,
-// that includes crashes.
+// breaks reports whether a record may have caused an error. Crashes count too if again is set; see blamesRecords.
 func breaks(err error, again bool) (*processor.Failure, bool) {
 	failure, is := errors.AsType[*processor.Failure](err)
 	if !is {
@@ -224,7 +224,7 @@ func (e *execution) timed(pieces []sources.Piece) error {
 		if divided, err := e.timedTogether(fragments); divided || err != nil {
 			return err
 		}
-		// That run has counted the records and set the bad ones aside.
+		// timedTogether has already counted the records, and set the bad ones aside.
 		attempt.Read, attempt.Skip = func(int64, int64) {}, func(*processor.BadRecord) error { return nil }
 	}
 	for _, pieces := range fragments {
@@ -345,8 +345,8 @@ func (st *stateless) through(ctx context.Context, a *processor.Attempt, links []
 	return chain.Run(ctx, &quiet, links, in, to)
 }
 
-// addTimely takes over the rows whose window is open, and notes their highest time. The last two columns
-// are the time and the window's start.
+// addTimely moves the rows of open windows into the answer, and notes the highest time. It counts the other rows as
+// late. The last two columns are the time and the window's start.
 func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err error) {
 	var left []arrow.RecordBatch
 	for _, batch := range batches {
@@ -387,8 +387,8 @@ func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (e
 	return err
 }
 
-// countTimeless counts the rows without a time, if their window is written only when it closes. It counts none if
-// the query's WHERE drops them all. Only the partial steps can show that.
+// countTimeless counts the rows whose time is NULL. Their window never closes, so their results are never written. If
+// the query's WHERE drops all of them, it counts none; it runs the partial steps to find that out.
 func (e *execution) countTimeless() error {
 	if e.plan.GetChanges() {
 		return nil
@@ -458,8 +458,8 @@ func (l *lease) keep(rows []arrow.RecordBatch) error {
 	return l.finalizePending()
 }
 
-// end closes the windows that the watermark has passed. If slices are out, the close waits behind them in the
-// queue, so that a slow executor makes no record late.
+// end closes the windows that the watermark has passed. If slices are still running, the close waits behind them in
+// the queue, so that a slow executor can't make a record late.
 func (l *lease) end() error {
 	mark, idle := l.clock.Watermark()
 	if mark <= l.Ended || mark == clock.Never {
@@ -472,7 +472,8 @@ func (l *lease) end() error {
 	if l.crew.queue.Len() == 0 {
 		return l.closeBefore(start, idle)
 	}
-	// Later slices rely on the bound, so only a close that is sure to reach it may be queued.
+	// Later slices treat rows before a queued close as late. So a close is queued only if it will certainly close all
+	// windows up to its bound.
 	sure := !idle
 	if sure && l.webhook != nil && l.Ended == clock.Never { // see endEmpty
 		_, sure, err = l.kept.start(l.ctx, "min", start)
@@ -491,8 +492,8 @@ func (l *lease) closeBefore(start int64, idle bool) error {
 	return l.endEach(start, idle)
 }
 
-// endEach closes the windows that start before a time, and commits each separately. It also commits
-// the last window of each run of empty ones, so that the sink sees rows disappear.
+// endEach closes the windows that start before a time, and commits each separately. After a series of empty windows,
+// it also commits the last of them, so that the sink can resolve its alerts.
 func (l *lease) endEach(start int64, idle bool) error {
 	for {
 		at, found, err := l.kept.start(l.ctx, "min", start)

@@ -16,8 +16,8 @@ import (
 
 // failedRecord is the record of a slice whose calls have all failed.
 type failedRecord struct {
-	after, bytes int64 // of the slice's text: before the record, and in it
-	step         int   // see queue.Steps
+	after, bytes int64 // the bytes of the slice before the record, and the record's own length
+	step         int   // the number of the step that failed; see queue.Steps
 	reason       string
 }
 
@@ -31,7 +31,7 @@ func (f *failedRecord) fits(s *slice) bool {
 type callFailure struct {
 	*processor.Failure
 	step int
-	// calls is set if a whole run of the step has failed, which the step doesn't repeat itself.
+	// calls is set if the step's whole run has failed. The step doesn't retry such a run, so retryRun does.
 	calls *processor.Calls
 }
 
@@ -44,9 +44,9 @@ func (f *callFailure) record(after, bytes int64) *failedRecord {
 
 // callMode says what the steps do with a failed call.
 type callMode struct {
-	holds   bool // a failed record may not be set aside before its last try
+	holds   bool // a failed record is held for later tries, and set aside only after the last
 	last    bool // this is the last try
-	hurries bool // no call is repeated
+	hurries bool // failed calls are not retried within the run
 }
 
 func modeOf[T any](q *queue.Queue[T], e *queue.Entry[T], holds bool) callMode {
@@ -56,13 +56,14 @@ func modeOf[T any](q *queue.Queue[T], e *queue.Entry[T], holds bool) callMode {
 // watch follows the calls of one run of a chain. The steps find it in their context.
 type watch struct {
 	callMode
-	// locate finds a failed record of a step in the chain's input. Its size is 0 if it can't.
+	// locate returns the offset and the size of a failed record in the chain's input. The size is 0 if it can't find
+	// the record.
 	locate func(*callingStep, processor.Mark) (after, size int64)
 
 	lock      sync.Mutex
 	succeeded queue.Steps
-	loading   time.Duration // of processes
-	failed    *failedRecord // at which the run has stopped, or which its last try has skipped
+	loading   time.Duration // the time spent on starting processes
+	failed    *failedRecord // the record at which the run stopped, or which was skipped after its last try
 }
 
 type watchKey struct{}
@@ -119,7 +120,8 @@ func retryRun(ctx context.Context, err error, run func() error) error {
 	return err
 }
 
-// locate returns the bytes of some pieces before a record of the first step, and in it. Both are 0 in case of doubt.
+// locate finds a record of the first step in pieces, and returns its offset and size in bytes. Both are 0 if the
+// record can't be found with certainty.
 func (e *execution) locate(pieces []sources.Piece, at processor.Mark) (after, size int64) {
 	has := hasPlace(at.File, at.Offset)
 	i := slices.IndexFunc(pieces, has)
@@ -143,8 +145,8 @@ func (e *execution) locate(pieces []sources.Piece, at processor.Mark) (after, si
 	return 0, 0
 }
 
-// forgetAfter drops the bad records after the first n bytes of some pieces. A reader finds them ahead of the calls,
-// and will find them again.
+// forgetAfter drops the bad records that lie beyond the first n bytes of pieces. The reader runs ahead of the calls,
+// so it has reported them too early. The next run reports them again.
 func (e *execution) forgetAfter(pieces []sources.Piece, n int64) {
 	_, rest := splitPieces(pieces, n)
 	found := len(e.bad)

@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// grace is how much longer a lease lasts if that may give it its first epoch.
+	// grace is the extra time that a lease gets to finish its first epoch.
 	grace = time.Second
 	// longestHold limits how long answers wait for later ones, to share a commit with them.
 	longestHold = 100 * time.Millisecond
@@ -66,7 +66,7 @@ func (l *lease) stops(now time.Time) bool {
 		return false
 	}
 	l.stopAt = cmp.Or(l.stopAt, now.Add(haltGrace))
-	q, waitsInVain := l.crew.queue, l.notice.status != "" || !now.Before(l.stopAt) // in an outage, or after the grace
+	q, waitsInVain := l.crew.queue, l.notice.status != "" || !now.Before(l.stopAt) // an outage is on, or haltGrace is over
 	return q.Len() == 0 || q.Ready() == 0 && waitsInVain
 }
 
@@ -80,7 +80,8 @@ func (k *keeper) halted() bool {
 	}
 }
 
-// oldest returns when the oldest record came that is not applied yet, given the oldest in the buffer.
+// oldest returns the arrival time of the oldest record that is not applied yet. The argument is that time for the
+// records in the buffer.
 func (k *keeper) oldest(buffered time.Time) time.Time {
 	for s := range k.crew.slices {
 		return s.pieces[0].Came
@@ -102,8 +103,8 @@ func (l *lease) checkpointDue(now time.Time) bool {
 	return l.went || now.Sub(l.until) >= grace
 }
 
-// wait returns when there is news, at the first of some times that is not zero, or when the lease needs a
-// look. Now is the time of the caller's last look.
+// wait blocks until a record or an answer arrives, until the earliest non-zero time in times, or until the lease's
+// next periodic check. The argument now is the time of the caller's last check.
 func (l *lease) wait(now time.Time, times ...time.Time) error {
 	next := now.Add(min(max(l.pace.Ceiling/2, 10*time.Millisecond), statusEvery))
 	if l.until.After(now) {
@@ -131,7 +132,7 @@ func (l *lease) wait(now time.Time, times ...time.Time) error {
 	return context.Cause(l.ctx)
 }
 
-// epochDue returns when the answered front of the queue is applied; zero if there is none.
+// epochDue returns when to apply the answered slices at the front of the queue. It returns zero if there are none.
 func (l *lease) epochDue() time.Time {
 	switch l.crew.queue.Ready() {
 	case 0:
@@ -164,13 +165,13 @@ func (l *lease) advance() error {
 // epoch is consecutive answers that are applied and committed together.
 type epoch struct {
 	made      sink.Results // not yet in the state or the results
-	came, cut time.Time    // of its first slice
+	came, cut time.Time    // when the first slice's records arrived, and when that slice was cut
 
 	records, bytes, late, timeless int64
 }
 
-// gather moves the answers at the front of the queue into an epoch. It ends after a close or a failed
-// slice, and returns that.
+// gather moves the answers at the front of the queue into an epoch. It stops at an entry that closes windows, or at a
+// failed slice, and returns that entry.
 func (l *lease) gather(e *epoch) (last *entry, err error) {
 	for {
 		last = l.crew.queue.Pop()
@@ -178,7 +179,7 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 			return last, nil
 		}
 		t, got := last.Value, last.Value.answer
-		if l.wroteEarly(t.slice) { // its first run has passed, whatever this one did
+		if l.wroteEarly(t.slice) { // an earlier run has written its results, so this run's are dropped
 			got.made.Release()
 			got.bad = nil
 		}

@@ -27,7 +27,7 @@ func (k *keeper) grows() bool {
 	return len(k.plan.GetKept()) == 0 && k.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
 }
 
-// planFor returns the stream's plan and its job for the columns that it has grown to; nil stands for the first ones.
+// planFor returns the stream's plan and job context for new input columns. For nil, it returns the original ones.
 func (s *step) planFor(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, *workpb.JobContext, error) {
 	if len(columns) == 0 {
 		return s.plan, s.job, nil
@@ -41,8 +41,8 @@ func (s *step) planFor(ctx context.Context, columns []*workpb.Column) (*workpb.S
 	return plan, job, nil
 }
 
-// newKeeper returns a keeper for the columns of a checkpoint, which may be nil. A job's first checkpoint is another
-// job's, so its own plan counts.
+// newKeeper returns a keeper for the columns of a checkpoint, which may be nil. A job's first lease uses the job's own
+// plan, because its checkpoint comes from another job.
 func (s *step) newKeeper(ctx context.Context, a *processor.Attempt, from *checkpoint) (*keeper, error) {
 	var columns []*workpb.Column
 	if from != nil && a.Position > 0 {
@@ -57,7 +57,7 @@ func (s *step) newKeeper(ctx context.Context, a *processor.Attempt, from *checkp
 	return k, nil
 }
 
-// growth returns the columns that a source has stopped for, or else its error.
+// growth returns the new columns if a source has stopped because it needs them. It returns any other error unchanged.
 func growth(err error) ([]*workpb.Column, error) {
 	if needs, is := errors.AsType[*sources.NeedsColumns](err); is {
 		return needs.Columns, nil
@@ -65,8 +65,9 @@ func growth(err error) ([]*workpb.Column, error) {
 	return nil, err
 }
 
-// mayGrow reports whether the records before a new schema are done, given the bytes in the buffer. Failed calls need
-// later records to probe with, so the next keeper repeats them.
+// mayGrow reports whether the keeper has finished the records that precede a new schema. The argument is the number of
+// bytes in the buffer. Records that wait in an outage are left to the next keeper, because they need later records as
+// probes.
 func (l *lease) mayGrow(waiting int64) bool {
 	q := l.crew.queue
 	return q.Len() == 0 && waiting == 0 || q.Outage().Records > 0 && q.Ready() == 0
@@ -93,7 +94,7 @@ func (l *lease) announce(n *pb.Note) {
 	l.show(n)
 }
 
-// fit gives an executor the steps for a keeper's columns. No slice may be running.
+// fit replaces an executor's steps if the keeper's columns have changed. No slice may be running.
 func (v *server) fit(ctx context.Context, columns []*workpb.Column) (err error) {
 	if slices.EqualFunc(v.grown, columns, func(a, b *workpb.Column) bool { return proto.Equal(a, b) }) {
 		return nil

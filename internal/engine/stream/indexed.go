@@ -31,8 +31,8 @@ var keyedBytes atomic.Int64
 
 // allowance is the memory for a stream's keyed state, in bytes.
 type allowance struct {
-	own    int64 // always allowed; 0 for no limit
-	shared int64 // more is allowed while keyedBytes is at most this
+	own    int64 // the stream may always use this much; 0 means no limit
+	shared int64 // it may use more while all streams together stay within this limit
 	used   int64
 }
 
@@ -55,8 +55,8 @@ func (k *kept) fits() bool {
 	return k.memory.use(bytes)
 }
 
-// place puts the rows where an epoch costs less: into groups if they are many more than it adds, and otherwise
-// into the table. They move back only after large epochs have cost more than moving twice.
+// place moves the state to where an epoch is cheaper. A state that is much larger than an epoch's added rows goes into
+// keyed.Groups. It moves back into the table once large epochs have cost more than two such moves.
 func (k *kept) place(ctx context.Context, added int64) error {
 	if k.rows >= largeRows+8*added {
 		k.bulk = 0
@@ -121,7 +121,8 @@ func (k *kept) withStarts(query string) string {
 	return fmt.Sprintf("SELECT *, coalesce(%s, %d) FROM (%s)", k.startColumn(), int64(keyed.Forever), query)
 }
 
-// over runs a query that reads rows as `batch`, in the state's types, and adds the starts.
+// over runs a query over rows, which it reads as the table `batch`, cast to the state's types. It appends each row's
+// window start to the answer.
 func (k *kept) over(ctx context.Context, query string, rows processor.Records) processor.Records {
 	casts := ""
 	for _, c := range k.plan.GetKept() {

@@ -50,20 +50,20 @@ type keeper struct {
 	done   chan struct{}      // closed when that has ended
 
 	merge   []chain.Link
-	kept    *kept // nil if the stream has no state
+	kept    *kept // the state; nil if the stream has none
 	tables  *tables
 	sink    sink.Sink
-	note    func(*pb.Note)   // of the current lease
+	note    func(*pb.Note)   // adds a note to the current lease
 	webhook *webhook.Webhook // the sink, if it is one
 	clock   *clock.Clock
 	pace    pace.Pace
 	delay   time.Duration // the minimum age of records
 
-	statusAt time.Time     // when it last set its status
-	came     int64         // records since then
-	rate     float64       // records a second
+	statusAt time.Time     // when the status was last set
+	came     int64         // the records applied since statusAt
+	rate     float64       // records per second
 	age      time.Duration // of the oldest record of the last epoch
-	waiting  sink.Results  // for the next checkpoint, if the sink gathers results
+	waiting  sink.Results  // results that wait for the next checkpoint, if the sink gathers them
 
 	recent     recent
 	losses     losses
@@ -71,24 +71,24 @@ type keeper struct {
 	stateNoted bool // see noteLostState
 
 	distinct  []chain.Link // the steps after a DISTINCT
-	postponed *postponed   // by the last lease; may be nil
+	postponed *postponed   // counts that the previous lease left to this one; may be nil
 
 	draft *workpb.BookmarkDraft // nil without a bookmark
 	store store.Store
 
 	marks   markEncoder
-	moved   sources.Positions // of the fragments that were read since the last end
+	moved   sources.Positions // the positions of the fragments that were read since windows last closed
 	missing map[string]int64  // see progress.Missing
 
-	ends         []end         // after the epoch `since`
+	ends         []end         // the window closes after the epoch `since`
 	since, saved uint64        // the epochs of two checkpoints; see forgetEnds
-	savedAt      time.Time     // of the second
+	savedAt      time.Time     // the time of the checkpoint `saved`
 	every        time.Duration // the usual length of a lease
-	queued       end           // the last end that a replay has queued
-	ahead        *mark         // the sink's, if the state must catch up with it; otherwise nil
+	queued       end           // the last window close that a replay has queued
+	ahead        *mark         // the sink's mark, while the state must catch up with it; otherwise nil
 	dryRun       bool          // see Deps.DryRun
 	first        bool          // the keeper began in the job's first lease
-	old          *progress     // of the replaced job, if its state can't be reused
+	old          *progress     // the replaced job's progress, if its state can't be reused
 }
 
 // delayedBytes is the size of the buffer for a job with a delay.
@@ -181,13 +181,13 @@ type lease struct {
 	until   time.Time
 	started time.Time
 	applied time.Time     // when the last epoch began, or else the lease
-	went    bool          // it has applied a slice
-	work    time.Duration // of the steps, for these slices
+	went    bool          // the lease has applied at least one slice
+	work    time.Duration // the time that the steps took for the applied slices
 	dropped int64         // late records
 	aside   atomic.Int64  // records that were set aside
 	results sink.Results  // not yet committed
 	saving  bool          // its checkpoint is being written
-	stopAt  time.Time     // see stops
+	stopAt  time.Time     // when a halted job stops waiting for its slices; see stops
 }
 
 // newLease returns a lease that counts its losses.
@@ -247,7 +247,7 @@ func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	defer l.results.Release()
 	defer func() { l.tell(time.Now()) }()
 	published := l.beginPublishing(from)
-	if l.a.Position == 1 || l.tables.unpublished { // no replay from an earlier checkpoint gives the next results
+	if l.a.Position == 1 || l.tables.unpublished { // a replay from an earlier checkpoint would give other results, so wait for the bookmark
 		err, l.tables.unpublished = published(), false
 	}
 	if err == nil {
@@ -284,7 +284,8 @@ func (l *lease) process() (ended bool, err error) {
 	return l.follow()
 }
 
-// savesFirst reports whether new records must wait for a checkpoint. A bookmark needs the job's start and types.
+// savesFirst reports whether new records must wait for a checkpoint. That is so after a change of the tables, and in
+// the first lease of a job with a bookmark, which must record the job's start and types.
 func (l *lease) savesFirst() bool { return l.tables.unsaved || l.draft != nil && l.a.Position == 0 }
 
 // gathers reports whether results wait for the next checkpoint, because each commit makes a file.
@@ -317,13 +318,14 @@ func (k *keeper) pass(pieces []sources.Piece) {
 	k.forgetEarly()
 }
 
-// tick tells the clock what the source knows.
+// tick tells the watermark's clock which fragments are quiet, and when the source last answered.
 func (k *keeper) tick() {
 	heard := k.buffer.Heard() // first, so that the fragments are at least as new
 	k.clock.Update(k.quiet(), heard)
 }
 
-// quiet returns the time since which each fragment has had nothing to read; zero if it has, or has slices in the queue.
+// quiet returns, for each fragment, the time since which it has had nothing to read. The time is zero for a fragment
+// with unread records, or with slices in the queue.
 func (k *keeper) quiet() map[string]time.Time {
 	quiet := k.buffer.Fragments()
 	for s := range k.crew.slices {

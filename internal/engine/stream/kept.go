@@ -23,12 +23,12 @@ type kept struct {
 	db      *duckdb.DB
 	plan    *workpb.StreamStep
 	rows    int64 // in the table or in groups
-	settled int64 // rows when the table was last replaced
+	settled int64 // the number of rows when the table was last replaced
 	// pending means that a stream of changes has groups whose last change is not written yet. The table
 	// `touched` has their keys.
 	pending bool
 
-	groups   *keyed.Groups // if not nil, it has the rows and the pending keys in place of the tables
+	groups   *keyed.Groups // if not nil, it holds the rows and the pending keys, and the tables are unused
 	mayIndex bool          // the rows may move into groups
 	credit   int64         // how many rows of groups may be combined
 	bulk     int64         // rows that consecutive large epochs have added to groups
@@ -101,7 +101,7 @@ func (k *kept) insert(ctx context.Context, table string, columns []*workpb.Colum
 	})
 }
 
-// attached calls read while duckdb.StreamFunction gives the rows, unless they have no batch.
+// attached makes rows available as duckdb.StreamFunction, and calls read. It does nothing if there is no batch.
 func (k *kept) attached(ctx context.Context, rows processor.Records, read func() error) error {
 	stream, err := duckdb.NewStream(ctx, rows)
 	if err != nil {
@@ -174,7 +174,8 @@ func (k *kept) startColumn() string {
 	return cmp.Or(k.plan.GetWindow().GetStart(), "CAST(NULL AS BIGINT)")
 }
 
-// start returns the min or the max of the starts of the kept windows before a time, in microseconds.
+// start returns the earliest or the latest start of the stored windows that begin before a time. The argument extreme
+// is "min" or "max", and times are in microseconds.
 func (k *kept) start(ctx context.Context, extreme string, before int64) (start int64, found bool, err error) {
 	if k.groups != nil {
 		start, found = k.startOfGroups(extreme, before)
@@ -186,8 +187,8 @@ func (k *kept) start(ctx context.Context, extreme string, before int64) (start i
 	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.startColumn(), before))
 }
 
-// windows streams the rows of the windows that start before a time. If groups are pending, it leaves out
-// the others.
+// windows streams the rows of the windows that start before a time. If any groups are pending, it streams only those
+// groups.
 func (k *kept) windows(ctx context.Context, before int64) processor.Records {
 	if k.groups != nil {
 		return k.groups.Pending(before - 1)

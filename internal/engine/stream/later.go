@@ -17,13 +17,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// laterCalls runs the programs and functions that follow groups or a DISTINCT, over the rows of one epoch. It has
-// a queue of its own, so it treats an outage as slices do. But the keeper waits meanwhile, and so only the epoch's
-// rows can be probes.
+// laterCalls runs the programs and functions that follow groups or a DISTINCT, over the rows of one epoch. It has its
+// own queue, which handles outages as the keeper's queue does. The keeper waits meanwhile, so only this epoch's rows
+// can serve as probes.
 type laterCalls struct {
 	*lease
 	links []chain.Link
-	first *workpb.Step // of the links
+	first *workpb.Step // the plan of links[0]
 	rows  []arrow.RecordBatch
 
 	queue  *queue.Queue[*rowRange]
@@ -144,7 +144,8 @@ func (c *laterCalls) execute(order queue.Assignment[*rowRange]) error {
 	return nil
 }
 
-// process is execution.process for the rows [from, to) of a range.
+// process runs the steps over the rows [from, to) of a range, and finds a failed row by bisection, like
+// execution.process.
 func (c *laterCalls) process(r *rowRange, from, to int64, mode callMode) error {
 	w := &watch{callMode: mode, locate: func(step *callingStep, at processor.Mark) (after, size int64) {
 		if step.planned != c.first {

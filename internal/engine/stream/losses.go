@@ -18,22 +18,23 @@ import (
 )
 
 const (
-	// sumEvery is the least time between two sums of one kind of loss.
+	// sumEvery is the minimum time between two summaries of one kind of loss.
 	sumEvery = time.Minute
-	// maxCauses is how many causes of one kind of loss are told at once. Further ones are only summed up.
+	// maxCauses limits the causes of one kind of loss that are reported at once. Further causes appear only in
+	// summaries.
 	maxCauses = 20
 )
 
-// tally decides when one kind of loss is told: at once if its cause is new or a minute was quiet, and otherwise in
-// the next sum.
+// tally decides when to report one kind of loss. A loss is reported at once if its cause is new, or if nothing was
+// reported for a minute. Otherwise it is counted for the next summary.
 type tally struct {
 	causes map[string]bool
-	since  time.Time // the start of the next sum
+	since  time.Time // the start of the period that the next summary covers
 	untold int64
-	latest string // describes the last untold loss
+	latest string // describes the last loss that is not reported yet
 }
 
-// add counts losses, and reports whether they are told at once.
+// add counts losses, and returns true if the caller should report them at once.
 func (t *tally) add(count int64, cause, text string, now time.Time) (atOnce bool) {
 	if t.causes == nil {
 		t.causes = map[string]bool{}
@@ -52,7 +53,7 @@ func (t *tally) add(count int64, cause, text string, now time.Time) (atOnce bool
 	return isNew
 }
 
-// sum returns the untold losses if they are due, or else 0.
+// sum returns the number of unreported losses if a summary is due, or else 0.
 func (t *tally) sum(now time.Time) (count int64) {
 	if t.untold > 0 && now.Sub(t.since) >= sumEvery {
 		count, t.untold, t.since = t.untold, 0, now
@@ -60,11 +61,11 @@ func (t *tally) sum(now time.Time) (count int64) {
 	return count
 }
 
-// losses makes the notes about all that a stream leaves out. It does no I/O, and reads no clock.
+// losses makes the notes about the records and fields that a stream leaves out. It does no I/O, and reads no clock.
 type losses struct {
 	lock                                 sync.Mutex // the steps of a chain run concurrently
 	aside, late, timeless, fields, input tally
-	types                                map[string]string // that read the unknown fields, by column
+	types                                map[string]string // by column: a type that would also hold the column's unknown fields
 	notes                                []*pb.Note        // not yet taken
 }
 
@@ -84,7 +85,7 @@ func (s *losses) tell(n *pb.Note) {
 	s.notes = append(s.notes, n)
 }
 
-// setAside counts a bad record, and reports whether it is told at once.
+// setAside counts a bad record, and returns true if it has made a note about it at once.
 func (s *losses) setAside(bad *processor.BadRecord, now time.Time) (atOnce bool) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -128,8 +129,8 @@ func (s *losses) missInput(message string, now time.Time) {
 	}
 }
 
-// ignoreField counts a reader's note about an unknown field. If that is told at once, it returns the note with a
-// type that also reads the column's other unknown fields.
+// ignoreField counts a reader's note about an unknown field. If the field is reported at once, it returns the note,
+// with a suggested type that also holds the column's other unknown fields. Otherwise it returns nil.
 func (s *losses) ignoreField(n *pb.Note, now time.Time) (told *pb.Note) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -154,7 +155,7 @@ func (s *losses) ignoreField(n *pb.Note, now time.Time) (told *pb.Note) {
 	return told
 }
 
-// sumFields adds a note with the types of as many columns as fit.
+// sumFields adds a summary of the unknown fields. It suggests types for as many columns as fit into a note.
 func (s *losses) sumFields(latest string, now time.Time) {
 	var declared []string
 	for _, column := range slices.Sorted(maps.Keys(s.types)) {
@@ -166,7 +167,7 @@ func (s *losses) sumFields(latest string, now time.Time) {
 	s.add(note.UnknownFieldsSum, now, "field", latest, "types", strings.Join(declared, ", "))
 }
 
-// take returns the new notes, with the sums that are due.
+// take returns the new notes, and the summaries that are due.
 func (s *losses) take(now time.Time) (notes []*pb.Note) {
 	s.lock.Lock()
 	defer s.lock.Unlock()

@@ -64,8 +64,8 @@ func verifyChecksum(data []byte) (head, base []byte, _ error) {
 // smallMark is the size up to which a mark is written whole with each commit, in bytes.
 const smallMark = 16 << 10
 
-// markEncoder splits a large mark into a base, which is an earlier mark, and a head with the
-// changes since. Idle files are only in the base, which sinks don't rewrite.
+// markEncoder splits a large mark into a base and a head. The base is an earlier mark, and the head has the changes
+// since then. Sinks don't rewrite the base, so idle files cost nothing per commit.
 type markEncoder struct {
 	base      []byte
 	sum       uint32                       // of the base
@@ -75,7 +75,7 @@ type markEncoder struct {
 	written   int                          // bytes of all heads since the base
 }
 
-// encode starts a new base when the heads have cost as much as the base did.
+// encode returns the bytes of a mark. It starts a new base once the heads written since the last base exceed its size.
 func (e *markEncoder) encode(m mark) ([]byte, error) {
 	if e.written < len(e.base) {
 		if head, err := e.head(m); err != nil || len(head) <= sink.MaxHeadBytes {

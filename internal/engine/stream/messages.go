@@ -34,7 +34,8 @@ func messagePart(p sources.Piece, of *pb.Source) processor.Part {
 	}
 }
 
-// halveMessages is halves for one piece of messages. A single message gets its own offset as its position.
+// halveMessages cuts a piece of messages in two, like halves. If the piece is a single message, it sets the piece's
+// start to that message's offset.
 func halveMessages(p sources.Piece) (first, second []sources.Piece) {
 	size := 0
 	for _, end := range p.Ends[:len(p.Ends)/2] {

@@ -8,15 +8,16 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// Package queue decides when a failed record is bad. This file divides the slices for it, tells the user that
-// the stream waits, and ends a wait that no later record can end.
+// Package queue decides when a failed record is bad. This file divides slices at failed records, tells the user that
+// the stream waits, and ends a wait that can't succeed.
 
 const (
-	// tellAfter is how long records wait before the stream says so. Most bad records are set aside sooner.
+	// tellAfter is how long records wait before the stream reports the wait. Most bad records are set aside sooner.
 	tellAfter = 2 * time.Second
-	// longestWait limits a wait that no later record can end.
+	// longestWait limits the wait for an outage's end when no later record is available as a probe.
 	longestWait = 10 * time.Minute
-	// unprovenWait replaces it at the end of the input if the step has never worked, and so is probably broken.
+	// unprovenWait is the shorter limit for a step that has never succeeded when the input ends. Such a step is
+	// probably broken.
 	unprovenWait = time.Minute
 )
 
@@ -68,8 +69,8 @@ func (l *lease) endHopelessWait(inputEnded bool, now time.Time) {
 	}
 }
 
-// blocksInVain reports whether the held records of a replay or of a step after groups are probably bad. No later
-// record can be tried there. The queue is new in both cases, so Proven means that the step has just worked.
+// blocksInVain reports whether held records are probably bad, in a replay or in a step after groups. Neither case has
+// later records to probe with. Both use a new queue, so Proven means that the step has just succeeded.
 func blocksInVain(o queue.Outage, now time.Time) bool {
 	return o.InARow < queue.Several && (o.Proven || now.Sub(o.Since) >= longestWait)
 }

@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// makeRows runs the steps over the pieces of one fragment. If the plan has a probe, the records that later steps
-// drop also move the fragment's watermark.
+// makeRows runs the steps over the pieces of one fragment. If the plan has a time probe, it also runs that, so that
+// records which the steps drop still move the watermark.
 func (e *execution) makeRows(a *processor.Attempt, pieces []sources.Piece, to *sink.Results) error {
 	in := e.input(pieces)
 	if len(e.probe) == 0 {
@@ -42,8 +42,8 @@ func (e *execution) makeRows(a *processor.Attempt, pieces []sources.Piece, to *s
 	return e.runProbe(pieces[0].Fragment, in)
 }
 
-// stoppedAtACall reports whether the steps have left records for a later run. These are not dropped, and their time
-// must not close their windows.
+// stoppedAtACall reports whether the steps have stopped at a failed call. The remaining records run again later, so
+// their times must not move the watermark yet.
 func (e *execution) stoppedAtACall() bool {
 	w, watched := e.ctx.Value(watchKey{}).(*watch)
 	return watched && w.failed != nil
@@ -84,7 +84,8 @@ func (e *execution) runProbe(fragment string, in processor.Input) error {
 	return err
 }
 
-// see raises a fragment's highest time to that in a column. Times that are too far ahead don't count.
+// see raises a fragment's highest time to the highest time in a column. It ignores times that are too far in the
+// future.
 func (e *execution) see(fragment string, column arrow.Array) {
 	high, known := e.high[fragment]
 	if !known {
@@ -101,8 +102,8 @@ func (e *execution) see(fragment string, column arrow.Array) {
 	e.high[fragment] = high
 }
 
-// runUntilTime runs the first steps, after which the records have their time. If the user's code among them drops
-// all records, the watermark stays, and a note says so.
+// runUntilTime runs the steps up to the one that gives the records their time. If a program or function among them
+// drops all records, the watermark can't move, and a note says so.
 func (e *execution) runUntilTime(a *processor.Attempt, steps []chain.Link, in processor.Input, to *sink.Results) error {
 	if err := chain.Run(e.ctx, a, steps, in, to); err != nil || e.stoppedAtACall() {
 		return err

@@ -62,8 +62,8 @@ func (h *hello) fields(c *peer.Codec) {
 	peer.Map(c, &h.tables, peer.Bytes)
 }
 
-// request is a slice, with only the snapshots that the executor lacks. It has no keeper's ID, because a
-// connection has one keeper.
+// request is a slice as it is sent to an executor, with only the table snapshots that the executor lacks. It doesn't
+// name the keeper, because a connection has only one.
 type request slice
 
 func (r *request) fields(c *peer.Codec) {
@@ -100,7 +100,7 @@ func pieceFields(c *peer.Codec, p *sources.Piece) {
 	})
 }
 
-// identity returns a digest of the content. Version is no substitute: it also moves when a read fails.
+// identity returns a digest of the content. Version can't serve for that, because it also changes when a read fails.
 func (s *snapshot) identity() string {
 	s.hashing.Do(func() {
 		s.hash = fmt.Sprintf("%x/%s/%t", sha256.Sum256(s.content), digest(&workpb.Table{Columns: s.Columns}), s.TooLarge)
@@ -197,7 +197,8 @@ func protoField(c *peer.Codec, m proto.Message) {
 	c.Check(err)
 }
 
-// batchField is an Arrow stream of one batch, since a function's batches may differ in their columns.
+// batchField encodes or decodes one batch as an Arrow stream of its own, because a function's batches may differ in
+// their columns.
 func batchField(c *peer.Codec, batch *arrow.RecordBatch) {
 	var stream bytes.Buffer
 	if !c.Reads {

@@ -28,7 +28,8 @@ func (k *keeper) admit(accept func(context.Context) (io.ReadWriteCloser, error))
 	})
 }
 
-// employ lets an executor start its programs, and then keeps it in the crew until it leaves or is lost.
+// employ serves one executor's connection. It waits until the executor has started its programs, and then gives it
+// slices until it leaves or is lost.
 func (k *keeper) employ(conn *peer.Conn) {
 	defer conn.Close(nil)
 	x, err := greet(conn, k.planned)
@@ -53,11 +54,11 @@ func (k *keeper) employ(conn *peer.Conn) {
 // remoteExecutor is the keeper's end of the connection to an executor on another slot.
 type remoteExecutor struct {
 	conn  *peer.Conn
-	stays context.Context // ends when the executor takes no new slices
+	stays context.Context // ends when the executor stops taking new slices
 	leave context.CancelFunc
 
 	sending sync.Mutex
-	tables  map[string]string // see hello
+	tables  map[string]string // the snapshots that the executor has; see hello
 
 	lock sync.Mutex
 	open map[uint64]chan *reply // by the slice's number; closed if no reply comes

@@ -10,12 +10,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// patience is how long a replay waits for records that were read before.
+// patience is how long a replay waits for the source to deliver records again.
 const patience = time.Minute
 
-// catchUp replays the input between the checkpoint and the sink's mark, without writing results. It cuts at
-// each recorded end and at the mark, so that the same records are late. If the lease ends first, the next
-// lease continues.
+// catchUp replays the input between the checkpoint and the sink's mark, without writing results. It closes windows at
+// the same positions as the first run did, so that the same records are late. If the lease ends first, the next lease
+// continues the replay.
 func (l *lease) catchUp() error {
 	if l.ahead == nil {
 		return nil
@@ -59,8 +59,8 @@ func (l *lease) catchUp() error {
 // rebuilds reports whether the keeper rebuilds another job's state, which only a job's first lease can do.
 func (k *keeper) rebuilds() bool { return k.prepares() || k.old != nil }
 
-// feedReplay queues slices and recorded closes, while executors have room. If the source holds it up, it
-// returns the positions that it has yet to reach.
+// feedReplay queues slices and recorded window closes, while executors have room. If the source has not delivered
+// enough records yet, it returns the positions that are still to be reached.
 func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions) {
 	l.crew.queue.More = l.replayHasMore(ends)
 	l.endHopelessWait(false, now)
@@ -133,14 +133,14 @@ func (l *lease) replayEpoch() error {
 		}
 		l.Ended = recorded.Ended
 	}
-	if recorded.NewTables { // a later checkpoint had them, such as one of the replaced job
+	if recorded.NewTables { // the tables changed at this point of the first run
 		l.tables.refresh(l.ctx, l.a)
 	}
 	l.Epoch = recorded.Epoch
 	return nil
 }
 
-// skipGone moves on to positions whose records can't come any more, if the job allows that.
+// skipGone advances the positions past records that can't be read again. It fails unless the job allows such gaps.
 func (k *keeper) skipGone(missing sources.Positions) error {
 	for name, at := range missing {
 		if !k.skips(name) {

@@ -21,10 +21,10 @@ const (
 	reportedNotes      = 20
 )
 
-// recent is a keeper's memory for its reports.
+// recent holds the keeper's latest activity, for its status reports.
 type recent struct {
 	epochs    epochSums          // since the last report
-	lastStart time.Time          // of an epoch
+	lastStart time.Time          // when the last epoch began
 	windows   []*pb.ClosedWindow // oldest first
 	notes     []*pb.Note         // oldest first
 }
@@ -33,7 +33,7 @@ type recent struct {
 type epochSums struct {
 	count, records int64
 	took, apart    time.Duration
-	age            time.Duration // of their oldest records, when the results were written
+	age            time.Duration // the sum of the ages of each epoch's oldest record, at the time of its commit
 }
 
 func (r *recent) addEpoch(records int64, began, done time.Time, age time.Duration) {
@@ -73,8 +73,8 @@ func (l *lease) show(n *pb.Note) {
 	l.recent.notes = notes[max(len(notes)-reportedNotes, 0):]
 }
 
-// report tells the attempt the stream's state. Oldest is the arrival of the oldest waiting record, or zero.
-// The job's own delay is no lag.
+// report sends the stream's state to the attempt. The argument oldest is the arrival time of the oldest waiting
+// record, or zero. The job's own --delay doesn't count as lag.
 func (l *lease) report(oldest, now time.Time) {
 	if l.a.Stream == nil {
 		return
@@ -104,7 +104,7 @@ func (l *lease) report(oldest, now time.Time) {
 	l.a.Stream(s)
 }
 
-// partitions returns the fragment that holds the watermark, and then those with the largest backlog.
+// partitions returns the fragment that holds the watermark back, followed by the fragments with the largest backlog.
 func (k *keeper) partitions() (list []*pb.StreamPartition) {
 	holder, _ := k.clock.Holds()
 	heard, all := k.buffer.Heard(), k.buffer.Backlogs(holder, reportedPartitions)

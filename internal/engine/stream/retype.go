@@ -29,8 +29,8 @@ func (p *progress) fits(plan *workpb.StreamStep, spec string) bool {
 	return (p.Plan == stateDigest(plan) || p.Spec == spec) && slices.EqualFunc(p.Types, keptTypes(plan), widens)
 }
 
-// widens reports whether a cast keeps the meaning of values, or else fails. Text may have any new type, because
-// that is the guess for a column that was empty.
+// widens reports whether saved values may be cast from one type to another: the cast must either keep their meaning,
+// or fail. Text may become any type, because text is the guess for a column that was empty.
 func widens(from, to string) bool {
 	old, now := reader.ParseNested(from), reader.ParseNested(to)
 	if old.Kind != "" && old.Kind == now.Kind {
@@ -55,7 +55,7 @@ func widens(from, to string) bool {
 	return reader.Widen(from, to) == to
 }
 
-// addCast passes a batch of a checkpoint to add, in the plan's types.
+// addCast casts a batch of a checkpoint to the plan's types, and passes it to add.
 func (k *kept) addCast(ctx context.Context, batch arrow.RecordBatch, add func(context.Context, []arrow.RecordBatch) error) error {
 	var casts []string
 	for _, c := range k.plan.GetKept() {

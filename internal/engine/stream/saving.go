@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// frozen writes the state as it was at some time. It must be called exactly once, and before the state is closed.
-// It may run in another goroutine while the state changes.
+// frozen is a function that writes a snapshot of the state. It must be called exactly once, before the state is
+// closed. It may run in another goroutine while the state changes.
 type frozen func(to io.Writer) error
 
 // freeze takes a snapshot of the state without copying it. The snapshot has the keys of DISTINCT, if any, and then
@@ -78,15 +78,16 @@ func (k *kept) size() int64 {
 	return k.rows + k.seen.Size().Rows
 }
 
-// holdsResultsUp reports whether a checkpoint would delay results that need not wait for it.
+// holdsResultsUp reports whether the state is so large that the checkpoint should be written in the background, while
+// the stream continues.
 func (l *lease) holdsResultsUp() bool {
 	live := l.ahead == nil && !l.prepares() && !l.dryRun
 	mustWait := l.gathers() || l.savesFirst()
 	return live && !mustWait && l.kept.size() >= largeRows
 }
 
-// saveWhileFollowing writes a checkpoint, and continues with later records meanwhile. A new keeper replays these
-// records, as it does all between a checkpoint and the sink's mark.
+// saveWhileFollowing writes a checkpoint, and processes later records meanwhile. After a crash, a new keeper replays
+// these records, like all records between a checkpoint and the sink's mark.
 func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	write, err := l.beginSave(l.ctx, to)
 	if err != nil {
@@ -125,8 +126,8 @@ func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	}
 }
 
-// postponed are the counts and bad records of the input after a lease's checkpoint. The keeper's next lease
-// reports them. If a new keeper follows, its replay does.
+// postponed holds the counts and bad records of the input that a lease processed after its checkpoint. The keeper's
+// next lease reports them. After a crash, the new keeper's replay finds them again.
 type postponed struct {
 	lock           sync.Mutex
 	records, bytes int64

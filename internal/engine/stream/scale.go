@@ -19,7 +19,7 @@ type scaler struct {
 	pace.Slots
 	work    pace.Work // since the last sample
 	sampled time.Time
-	arrived int64 // bytes, up to the last sample
+	arrived int64 // the bytes that had arrived at the last sample
 }
 
 // mostSlots returns how many slots the stream can use.
@@ -33,8 +33,8 @@ func (k *keeper) mostSlots() int {
 	return cmp.Or(int(jobspec.AllLimits(k.job.GetSpec()).OfBatches(k.job.GetStage()).GetConcurrency()), math.MaxInt32)
 }
 
-// behind reports whether results are overdue because records queue up. Their age alone doesn't tell: they may
-// be old when they arrive.
+// behind reports whether results are overdue because records queue up. The records' age alone doesn't show that,
+// because they may be old when they arrive.
 func (k *keeper) behind(waiting int64, oldest, now time.Time) bool {
 	if waiting == 0 || now.Sub(oldest)-k.delay <= k.pace.Ceiling {
 		return false

@@ -29,13 +29,13 @@ const (
 	orphanGrace = 2 * time.Second
 )
 
-// server is an executor's own end: the steps and tables of one slot. It lasts from lease to lease.
+// server is the executor's side of a connection: the steps and tables of one slot. It is kept between leases.
 type server struct {
 	stateless
 	of     *step
 	tables *tables
-	gpus   needs.Devices // of its programs
-	expiry *time.Timer   // closes it while it has no lease
+	gpus   needs.Devices // the GPUs that its programs use
+	expiry *time.Timer   // closes the server if no lease takes it in time
 }
 
 // execute runs an executor's lease: it answers the slices of whichever keeper it reaches.
@@ -82,8 +82,8 @@ func (s *step) newServer(gpus needs.Devices) (*server, error) {
 	return v, nil
 }
 
-// serve answers slices until the connection ends, and asks for that when stays ends. It fails only if this
-// worker can't run the steps.
+// serve answers slices until the connection ends. When the context `stays` ends, it asks the keeper to close the
+// connection. It fails only if this worker can't run the steps.
 func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *peer.Conn) error {
 	var listening sync.WaitGroup
 	defer listening.Wait()
@@ -151,7 +151,7 @@ func (v *server) hello() *hello {
 	return h
 }
 
-// answer runs a slice. A failure that another worker would have too goes into the reply.
+// answer runs a slice. A failure that would occur on any worker goes into the reply. Other failures are returned.
 func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*reply, error) {
 	r := &reply{number: s.name.Number}
 	if len(s.pieces) == 0 {
@@ -184,10 +184,10 @@ func (v *server) start(ctx context.Context, a *processor.Attempt) error {
 type idleServers struct {
 	lock    sync.Mutex
 	idle    []*server
-	unended sync.WaitGroup // idle or being closed
+	unended sync.WaitGroup // counts the servers that are idle or being closed
 }
 
-// take returns the latest server with some GPUs, or nil.
+// take returns the most recently used idle server that has these GPUs, or nil.
 func (p *idleServers) take(gpus needs.Devices) *server {
 	p.lock.Lock()
 	defer p.lock.Unlock()

@@ -29,13 +29,13 @@ type slice struct {
 	// The rows of windows that start before bound are late. Those before since are left out silently.
 	bound, since clock.Micros
 	snapshots    map[string]*snapshot // of the tables, if the stream has state
-	grown        []*workpb.Column     // see stateless; only an executor's first slice has them
+	grown        []*workpb.Column     // the input's new columns (see stateless); set only in an executor's first slice
 
 	maySkip bool // the job may set bad records aside
 	again   bool // a crash is blamed on a record; see blamesRecords
 	proven  bool // a record has passed the steps, on any executor
 
-	callMode // is set in the copy for each run, like name
+	callMode // set in each run's copy of the slice, like name
 }
 
 // answer is the output of the stateless steps for one slice.
@@ -43,16 +43,16 @@ type answer struct {
 	made     sink.Results            // rows or partials; the results, if the stream has no state
 	high     map[string]clock.Micros // the highest time in each fragment
 	bad      []*processor.BadRecord
-	counters map[string]int64 // custom ones
+	counters map[string]int64 // the user's own counters
 	notes    []*pb.Note
 	passed   bool          // a record has passed the steps
 	took     time.Duration // in the steps, without the start of a function's process
 
-	succeeded queue.Steps   // with a successful call
-	failed    *failedRecord // at which the run has ended, or which has failed its last try; usually nil
+	succeeded queue.Steps   // the steps that had a successful call
+	failed    *failedRecord // the record at which the run stopped, or which failed its last try; usually nil
 
 	records, bytes, late int64
-	timeless             int64 // see countTimeless
+	timeless             int64 // the number of rows without a time; see countTimeless
 }
 
 // executor runs the stateless steps.
@@ -126,8 +126,8 @@ type execution struct {
 	a    *processor.Attempt // reports to the answer
 	lock sync.Mutex         // for those reports, because the steps of a chain run concurrently
 
-	finished  int64         // bytes of the slice
-	loading   time.Duration // see watch
+	finished  int64         // the bytes of the slice that are processed
+	loading   time.Duration // the time spent on starting processes
 	searching bool          // a call has failed, and the slice is halved to find its record
 }
 

@@ -37,7 +37,8 @@ func (l *lease) observe(now time.Time) {
 	l.noteStall()
 }
 
-// noteStall says once that windows wait for a replay, because the input may only look like one.
+// noteStall logs, once, that windows stay open because old records look like a replay. The user must know, because the
+// records may be live ones in another time zone.
 func (l *lease) noteStall() {
 	fragment, _ := l.clock.Holds()
 	if l.stallNoted || l.a.Log == nil || l.clock.IdleAfter(fragment) == l.clock.Idle {
@@ -114,7 +115,7 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	return strings.Join(parts, "; ")
 }
 
-// prices lists the cores that some latency targets take, for a stream on one slot.
+// prices says how many cores each of several latency targets would take, for a stream on one slot.
 func (k *keeper) prices() string {
 	var prices []string
 	for i, ceiling := range append([]time.Duration{k.pace.Ceiling}, ceilings...) {

@@ -39,10 +39,11 @@ const Instances = 8
 const (
 	// checkpointEvery is the default length of a lease.
 	checkpointEvery = 20 * time.Second
-	// halvings is how many failures in a row each halve the lease, so that a stream that fails every few
-	// seconds still reaches a checkpoint.
+	// halvings limits how often the lease's length is halved. Each failure in a row halves it, so that a stream that
+	// fails every few seconds still reaches a checkpoint.
 	halvings = 5
-	// asideWithin limits a lease once it has set a record aside, because only its end reports that.
+	// asideWithin is how soon a lease ends after it has set a record aside. Dead letters are reported only at a
+	// lease's end.
 	asideWithin = 2 * time.Second
 	// letGo is how long a keeper waits for its next lease before it is closed.
 	letGo = 10 * time.Second
@@ -52,8 +53,8 @@ const (
 type Deps struct {
 	// Make makes a step that runs in each epoch.
 	Make func(*workpb.Step) (processor.Step, error)
-	// SnapshotTable writes a table of a program or a function. A step gets these bytes back as a Read, in place
-	// of a table that has OfStages set.
+	// SnapshotTable writes the content of a table that a program or a function reads. The step later gets these bytes
+	// as a processor.Read, as if the table came from an earlier stage.
 	SnapshotTable func(ctx context.Context, a *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error
 	// Roots hold the files of the tables; nil allows all.
 	Roots *roots.Roots

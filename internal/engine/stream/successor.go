@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A job that replaces another only prepares in its first lease: it loads the old job's checkpoint,
-// or replays the input up to there. Then the ledger ends the old job. The next lease takes over the
-// sink, and catches up with the results that the old job has written meanwhile.
+// When a job replaces another, its first lease only prepares: it loads the old job's checkpoint, or replays the input
+// up to there. Then the ledger ends the old job. The next lease takes over the sink, and catches up with the results
+// that the old job has written meanwhile.
 
 // prepares reports whether the replaced job is still running.
 func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
@@ -89,7 +89,7 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		// Ended may lie just after the start of a closed window.
 		if m.Window == k.Window {
 			to.Ended = m.Ended
-		} else if k.job.GetWriter() != "" { // the planner tells a continued stream
+		} else if k.job.GetWriter() != "" { // for a stream that continues a bookmark, the planner gives this note
 			k.losses.tell(note.OtherWindows.New())
 		}
 		switch {
@@ -113,8 +113,8 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 	return nil
 }
 
-// takeOver takes over from the replaced job. If the query or the sink has changed, all groups that change
-// are written again, because the sink may hold other results for them.
+// takeOver makes this job the sink's only writer. If the query or the sink has changed, a stream of changes writes all
+// groups again, because the sink may hold other results for them.
 func (l *lease) takeOver() error {
 	before := l.Spec
 	l.Spec = l.specDigest()

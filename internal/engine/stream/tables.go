@@ -62,9 +62,9 @@ type tables struct {
 	unsaved     bool      // no checkpoint has the snapshots yet
 	unpublished bool      // the bookmark may lack them
 	stale       bool      // the files have changed, and the snapshots wait for running slices
-	unused      bool      // no epoch has run since they changed
-	checked     bool      // the files were compared with them once
-	notBefore   time.Time // the next comparison
+	unused      bool      // no epoch has run since the snapshots changed
+	checked     bool      // the files were compared with the snapshots at least once
+	notBefore   time.Time // the earliest time of the next comparison
 }
 
 // tableReader is a table, and one of the steps that read it.
@@ -129,8 +129,8 @@ func (ts *tables) refresh(ctx context.Context, a *processor.Attempt) {
 	ts.checked, ts.stale = true, false
 }
 
-// newVersion returns the version of a table's files if its snapshot is to be replaced, and otherwise "".
-// Programs and functions get new tables only once, because they must restart for that.
+// newVersion returns the version of a table's files if the snapshot is out of date, and otherwise "". The tables of
+// programs and functions are checked only once, because a change restarts their processes.
 func (ts *tables) newVersion(ctx context.Context, key string) string {
 	r := ts.readers[key]
 	if ts.checked && r.step.GetSql() == nil {
@@ -238,9 +238,9 @@ func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
 	return nil
 }
 
-// tablesReady reports whether a slice may be cut with the current snapshots. If tables have changed, it reads
-// them once no slice runs, and the lease must then end. Gathered results delay that until the next lease,
-// since a checkpoint makes them a file.
+// tablesReady reports whether a slice may be cut with the current snapshots. If a table's files have changed, it waits
+// until no slice runs, and reads them. The lease must then end with a checkpoint. While results are gathered for a
+// file, the change waits for the next lease, because a checkpoint would write that file early.
 func (l *lease) tablesReady(now time.Time) bool {
 	if l.saving { // a change needs a checkpoint of its own
 		return true
@@ -279,7 +279,7 @@ type snapshotStep struct {
 	tables  *tables
 
 	lock  sync.Mutex  // slices may run at once, but not while snapshots change
-	used  []*snapshot // by Step
+	used  []*snapshot // the snapshots with which Step was made
 	reads []processor.Read
 }
 

@@ -21,7 +21,8 @@ func hasSessions(plan *workpb.StreamStep) bool {
 	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_SESSION
 }
 
-// openHops takes over partials, and returns them without those of the hopping windows that start before a time.
+// openHops drops the partials of the hopping windows that start before bound, and returns the rest. It releases the
+// given batches.
 func openHops(partials []arrow.RecordBatch, bound clock.Micros) (open []arrow.RecordBatch) {
 	for _, batch := range partials {
 		starts, from := batch.Column(int(batch.NumCols())-1).(*array.Int64), 0
@@ -40,7 +41,7 @@ func openHops(partials []arrow.RecordBatch, bound clock.Micros) (open []arrow.Re
 	return open
 }
 
-// joinSessions joins new rows with the sessions that they continue. Until then, such a session seems to be over.
+// joinSessions merges new rows into the sessions that they continue. Before this merge, such a session looks finished.
 func (k *kept) joinSessions(ctx context.Context) error {
 	if !hasSessions(k.plan) || k.rows == k.settled {
 		return nil
@@ -48,7 +49,7 @@ func (k *kept) joinSessions(ctx context.Context) error {
 	return k.replace(ctx, k.plan.GetCombine().GetSql().GetQuery())
 }
 
-// previous returns the start of the window before the one with a start.
+// previous returns the start of the window that precedes the window with the given start.
 func (k *kept) previous(ctx context.Context, start int64) (int64, error) {
 	oldest, err := k.window(ctx, start)
 	if err != nil {

@@ -204,7 +204,7 @@ func (f *Files) fetch(ctx context.Context, i int, in *os.Root, name string) erro
 	}
 	defer frames.Close()
 	part := name + ".part"
-	_ = in.Remove(part) // a program may have put a pipe there; if it stays, the next call fails
+	_ = in.Remove(part) // a program may have left a pipe under this name; if the removal fails, so does the creation below
 	file, err := in.OpenFile(part, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err

@@ -29,8 +29,8 @@ func (c classes) join(a, b columnID) { c[c.find(a)] = c.find(b) }
 
 func (c classes) same(a, b columnID) bool { return c.find(a) == c.find(b) }
 
-// share is a divided input of an operator. Its columns are the hash key that decides each row's batch.
-// Without columns, a row may be in any batch.
+// share describes an input of an operator that is divided among batches. Its columns are the hash key that decides
+// each row's batch. If it has no columns, a row may be in any batch.
 //
 // Rows without a share are complete in every batch. Rows with one share are each in exactly one batch.
 // With several shares, a batch lacks the combinations whose parts are in different batches. That is
@@ -41,18 +41,20 @@ type share []columnID
 type checker struct {
 	*Plan
 	choice Choice
-	// equal has, for each column of the hash key, the columns that are known to be equal in its type.
+	// equal has an entry for each column of the hash key. The entry groups the columns that are known to be equal in
+	// that key column's type.
 	equal []classes
-	// isComplete reports whether a batch has all rows of each group, apart from the choice; it may be nil.
+	// isComplete reports whether each group's rows are all in one batch. If it is set, it replaces the test by hash
+	// keys.
 	isComplete func(o *operator, group []columnID) bool
 	// plainJoins means that divided tables may meet only in inner and left joins by `=`.
 	plainJoins bool
 }
 
-// ErrUnread is the reason for a query that names a table, and has no need to scan it.
+// ErrUnread says that a query names a table, but never scans it.
 var ErrUnread = errors.New("its answer doesn't depend on the records")
 
-// ErrVaries ends the reason for a query with a subquery that must run only once.
+// ErrVaries is wrapped in the error for a query with a subquery that must run only once.
 var ErrVaries = errors.New("could give each batch other rows")
 
 // Check returns why the batches of a choice would not give the query's answer, or nil if they would.
@@ -86,8 +88,8 @@ func (c *checker) check() error {
 // CheckSplit is Check for one table that is split anywhere.
 func (p *Plan) CheckSplit(table int) error { return p.Check(Choice{Tables: map[int][]int{table: nil}}) }
 
-// Needed returns the tables of a valid choice without whose rows a batch has no answer. A key value that
-// such a table lacks can be removed from the other divided tables.
+// Needed returns the divided tables that a batch must have rows of to give any answer. If such a table lacks a key
+// value, the other divided tables' rows with that value can be dropped. The choice must be valid.
 func (p *Plan) Needed(choice Choice) (tables []int) {
 	var visit func(o *operator)
 	visit = func(o *operator) {
@@ -147,7 +149,7 @@ var groupers = map[string]string{
 	"POSITIONAL_JOIN": "a positional join", "RECURSIVE_CTE": "a recursive query",
 }
 
-// divided returns the share of a table, unless the choice leaves it whole.
+// divided returns the share of a table that the choice divides. It returns nil if every batch reads the whole table.
 func (c *checker) divided(table int) []share {
 	key, divided := c.choice.Tables[table]
 	if !divided {
@@ -187,7 +189,7 @@ func (c *checker) each(s share, holds func(i int) bool) bool {
 	return len(s) > 0
 }
 
-// within reports whether rows that agree in a group of columns have the same key.
+// within reports whether rows that are equal in the columns of a group always land in the same batch.
 func (c *checker) within(o *operator, s share, group []columnID) bool {
 	if c.isComplete != nil {
 		return c.isComplete(o, group)
@@ -206,8 +208,8 @@ func (c *checker) meets(left, right share, equalities []equality) bool {
 	})
 }
 
-// keepLeft checks a join in which each left row needs all of its matches. A left side that is complete
-// in every batch would be in the answer once for each batch.
+// keepLeft checks a join in which each left row needs all of its matches. If the right side is divided, the left side
+// must be divided by the same key. Otherwise each batch would repeat the left rows in its answer.
 func (c *checker) keepLeft(o *operator, left, right []share) ([]share, error) {
 	if len(right) == 0 {
 		return left, nil
@@ -217,8 +219,8 @@ func (c *checker) keepLeft(o *operator, left, right []share) ([]share, error) {
 		equalities = slices.DeleteFunc(slices.Clone(equalities), func(e equality) bool { return !e.nullSafe })
 	}
 	if o.children[0].name == "DELIM_GET" {
-		// These are the outer values of a correlated subquery. The rows for values of other batches
-		// are wrong, but the subquery's own join must then meet on this key, and drops them.
+		// The left side has the outer values of a correlated subquery. Here, a batch computes wrong rows for the
+		// values of other batches. The subquery's own join must meet on this key, and so drops these rows.
 		var key share
 		for i := range right[0] {
 			if at := slices.IndexFunc(equalities, func(e equality) bool { return c.equal[i].same(e.right, right[0][i]) }); at >= 0 {

@@ -9,21 +9,22 @@ import (
 
 // Choice is a way to divide a query's tables among batches.
 type Choice struct {
-	// Tables are the divided tables, with the indexes of their hash keys' columns. A table without a
-	// key is split anywhere, and is then the only one. Every batch reads the other tables whole.
+	// Tables maps each divided table to the indexes of its hash key's columns. A table without a key is split
+	// anywhere, and is then the only divided table. Every batch reads the other tables whole.
 	Tables map[int][]int
-	// Types has, for each column of the keys, a column in whose type all tables hash it. DuckDB's
+	// Types names a column for each part of the key. All tables hash that part in this column's type, because DuckDB's
 	// hash depends on the type.
 	Types []Column
 }
 
-// Column is a column of a table, by their indexes.
+// Column identifies a column by the index of its table, and its index in that table.
 type Column struct{ Table, Index int }
 
 func (p *Plan) typeOf(c Column) object { return p.columns[p.tables[c.Table][c.Index]].typ }
 
-// Choices returns the valid choices: tables to split, and then hash keys, the longer ones first. Bytes
-// has the size of each table. A key divides the largest tables that have it, in any number.
+// Choices returns the valid ways to divide a query: first the splits of one table, and then the hash keys, longer ones
+// first. Bytes has the size of each table. For each key, there are choices that divide more or fewer of the largest
+// tables that have it.
 func (p *Plan) Choices(bytes []int64) (choices []Choice) {
 	var tables []int
 	related := newClasses(len(p.columns))
@@ -117,7 +118,7 @@ func (p *Plan) candidates(related classes, tables []int) (keys [][]columnID) {
 	return keys
 }
 
-// origin returns the column of which a column is a cast or a copy, or else the column.
+// origin follows casts and copies back, and returns the column from which they start.
 func (p *Plan) origin(id columnID) columnID {
 	for p.columns[id].from >= 0 {
 		id = p.columns[id].from

@@ -97,7 +97,7 @@ func (p *Plan) reads(o *operator, v any, in []columnID) {
 			p.use(p.at(in, number(v["index"])))
 		}
 		if name := text(v, "name"); text(v, "expression_class") == "BOUND_FUNCTION" && IsVolatile(name) {
-			o.volatile = max(o.volatile, name) // the same one in each run
+			o.volatile = max(o.volatile, name) // max makes the choice independent of the map's order
 		}
 		for key, e := range v {
 			if key == "function_data" { // a lambda's references mean its own arguments
@@ -109,8 +109,8 @@ func (p *Plan) reads(o *operator, v any, in []columnID) {
 	}
 }
 
-// keyRanks orders the types in which keys of different types are hashed together. Types of one family
-// have the same hundreds.
+// keyRanks ranks the types of join keys. Keys of two types are hashed in the type with the higher rank. That is
+// possible only within a family: the ranks 101 to 199, or 201 to 299.
 var keyRanks = map[any]int{
 	"TINYINT": 101, "UTINYINT": 102, "SMALLINT": 103, "USMALLINT": 104, "INTEGER": 105, "UINTEGER": 106,
 	"BIGINT": 107, "UBIGINT": 108, "HUGEINT": 109, "DECIMAL": 110, "FLOAT": 111, "DOUBLE": 112,

@@ -2,8 +2,8 @@ package bound
 
 import "slices"
 
-// Conditions returns the conditions on a table's row alone that can be applied as soon as the table is scanned.
-// Equal conditions have the same text in all plans.
+// Conditions returns the conditions that read only one table's row, and may be applied as soon as that table is
+// scanned. Equal conditions have the same text in all plans.
 func (p *Plan) Conditions(table int) (found []string) {
 	if table < 0 {
 		return nil

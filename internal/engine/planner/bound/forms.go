@@ -9,11 +9,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Forms returns a form for each column of the answer: that of the table's column whose values it passes on, or nil.
-// Tables has the columns of each stand-in.
+// Forms returns the form of each column of the answer. A column that passes on a table's values has the form of that
+// table's column. Other columns get nil. Tables has the columns of each stand-in.
 func (p *Plan) Forms(tables [][]*workpb.Column) []*workpb.Form {
 	known := make(forms, len(p.columns))
-	for id, c := range p.columns { // a column comes after those of which it is made
+	for id, c := range p.columns { // a column's ID is higher than those of its inputs
 		switch at := id - int(c.by.first); {
 		case c.expression != nil:
 			known[id] = known.of(c.expression, c.in)
@@ -102,8 +102,8 @@ func membersOf(e object) (names []string) {
 	return names
 }
 
-// asArray returns the form own for an expression that casts or unnests a value. A list that is made of a numpy
-// array is one too.
+// asArray returns the form of an expression that casts or unnests a value. Usually that is the argument own. If the
+// value is a numpy array and the result is a list, the result is a numpy array too.
 func asArray(value, own *workpb.Form, e object) *workpb.Form {
 	switch id := text(field(e, "return_type"), "id"); {
 	case value == onlyNulls:

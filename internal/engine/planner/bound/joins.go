@@ -6,11 +6,12 @@ import (
 	"strings"
 )
 
-// Inner joins, filters, and joins that decide each left row on its own give the same rows in any order. So
-// the meaning of their rows is a sorted list of terms: one for each input, condition and such left join.
+// Some operators give the same rows in any order: inner joins, filters, and joins that decide each left row on its
+// own. So the meaning of their rows is a sorted list of terms, with one term for each input, each condition, and each
+// such join.
 
-// SameJoined is Same for plans that may join and filter in different orders. Tables has, for each table of the
-// other plan, its number in this plan. Two equal lists of constants are not told apart.
+// SameJoined is like Same, but ignores the order of joins and filters. Tables maps each table's number in the other
+// plan to its number in this plan. It can't tell two equal lists of constants apart.
 func (p *Plan) SameJoined(other *Plan, tables []int) bool {
 	own, others := p.joinedMeanings(func(i int) int { return i }), other.joinedMeanings(func(i int) int { return tables[i] })
 	return own.ofRows(p.root) == others.ofRows(other.root) && slices.Equal(own.ofColumns(p.root.out), others.ofColumns(other.root.out))
@@ -66,7 +67,7 @@ func (m *meanings) terms(o *operator) (terms []meaning) {
 	return append(terms, m.ofConditions(o)...)
 }
 
-// ofMaker returns the meaning of an operator to the columns that it makes.
+// ofMaker returns the part of an operator's meaning on which the columns that it makes depend.
 func (m *meanings) ofMaker(o *operator) meaning {
 	if !m.anyOrder || !o.commutes() {
 		return m.ofRows(o)
@@ -115,7 +116,8 @@ func compared(kind string, left, right meaning) []meaning {
 	return []meaning{digest(kind, left, right)}
 }
 
-// implied returns the equalities between columns that hold wherever a condition is true, as in all parts of an OR.
+// implied returns the equalities between columns that must hold if a condition is true. For an OR, these are the
+// equalities that all of its parts have.
 func (m *meanings) implied(e object, in []columnID) (found []object) {
 	id := func(e object) meaning {
 		return digest(compared(text(e, "type"), m.ofValue(e["left"], in), m.ofValue(e["right"], in)))

@@ -7,14 +7,15 @@ import "slices"
 type Keyed struct {
 	// Groupings counts the aggregations, grouping sets, window functions and DISTINCTs over the table's rows.
 	Groupings int
-	// Ranks means that a row of the answer may depend on other rows than those of one group of a GROUP BY.
+	// Ranks means that a row of the answer may depend on more than the rows of one GROUP BY group.
 	Ranks bool
 	// Columns are the indexes of the key in the answer.
 	Columns []int
 }
 
-// KeyedBy returns an error if a plan combines rows of a table that differ in a key. Each column of another query,
-// which reads only that table, is a way to write the key. The order of the answer is ignored.
+// KeyedBy returns an error if a plan combines rows of a table that have different keys. The argument key is the plan
+// of a query over that table alone, and each of its columns is one way to write the key. The order of the answer is
+// ignored.
 func (p *Plan) KeyedBy(table int, key *Plan) (k Keyed, err error) {
 	own, wanted := p.meaningsOver(table), key.meaningsOver(0).ofColumns(key.root.out)
 	isKey := func(id columnID) bool { return slices.Contains(wanted, own.ofColumn(id)) }

@@ -9,9 +9,9 @@ import (
 	"strconv"
 )
 
-// meaning is a digest of how a column, or the rows of an operator, are computed. It ignores names, and
-// the projections in between. Equal meanings in two plans are equal values, if the queries have the same
-// tables in the same places and call no volatile function.
+// meaning is a digest of how a column, or the rows of an operator, are computed. It ignores names and intermediate
+// projections. If two plans have the same tables in the same places, and call no volatile function, then equal
+// meanings imply equal values.
 type meaning string
 
 // digest returns the meaning of a list. Each part has its length before it, so different lists have different texts.
@@ -101,7 +101,7 @@ func (m *meanings) ofColumn(id columnID) meaning {
 	return found
 }
 
-// ofValue returns the meaning of a part of the plan's JSON, whose references mean the columns in.
+// ofValue returns the meaning of a part of the plan's JSON. Column references in that part are indexes into `in`.
 func (m *meanings) ofValue(v any, in []columnID) meaning {
 	var parts []any
 	switch v := v.(type) {

@@ -15,7 +15,7 @@ import (
 // object is an operator, an expression or a type, as json_serialize_plan writes it.
 type object = map[string]any
 
-// Plan is a query's operators, reduced to what they need of their rows.
+// Plan is a simplified tree of a query's operators. It says which rows each operator must see together.
 type Plan struct {
 	document object
 	root     *operator
@@ -29,7 +29,7 @@ type Plan struct {
 // withQuery is the plan of a WITH query.
 type withQuery struct {
 	root *operator
-	read bool // by an operator so far
+	read bool // an operator already reads this query
 }
 
 // columnID identifies a value of each row. A column keeps its ID through all operators that leave its
@@ -42,11 +42,11 @@ type column struct {
 	// from is the column of which this one is a cast, or a copy with additional NULLs; -1 for none.
 	from          columnID
 	cast, tryCast bool
-	// read means that an expression or the answer has the value. Tested means that a filter keeps
-	// the rows in which it is true.
+	// read means that an expression or the answer uses the value. tested means that a filter keeps only the rows in
+	// which the column is true.
 	read, tested bool
-	// by is the operator that makes the column. Expression computes it from the columns in; it is nil for
-	// a scan or a copy.
+	// by is the operator that makes the column. expression computes the column from the columns `in`; it is nil for a
+	// scan or a copy.
 	by         *operator
 	expression object
 	in         []columnID
@@ -94,7 +94,7 @@ type operator struct {
 	volatile   string // a volatile function that it calls
 }
 
-// firstTable is the number of rows by which a plan shows the stand-in for table 0.
+// firstTable identifies stand-ins in a plan: the stand-in for table n claims to have firstTable + n rows.
 const firstTable = 1 << 50
 
 // StandIn returns a table function that takes the place of a numbered table in the query that is
@@ -103,8 +103,8 @@ func StandIn(table int, values []string) string {
 	return fmt.Sprintf("repeat_row(%s, num_rows := %d)", strings.Join(values, ", "), firstTable+table)
 }
 
-// Read reads the result of json_serialize_plan for a query whose tables are stand-ins, with numbers below
-// tables. For a plan that it understands only in part, it returns the plan and an error.
+// Read reads the result of json_serialize_plan for a query whose tables are stand-ins. The argument tables is their
+// number. If Read understands only a part of the plan, it returns the plan and an error.
 func Read(document string, tables int) (*Plan, error) {
 	root, err := decode(document)
 	if err != nil {
@@ -131,7 +131,8 @@ func decode(document string) (object, error) {
 	return plans[0], nil
 }
 
-// QuoteInfinity makes valid JSON of DuckDB's, which may have a number like 1e400.
+// QuoteInfinity turns DuckDB's JSON into valid JSON, by quoting Infinity and NaN. A constant such as 1e400 gives
+// these.
 func QuoteInfinity(document string) string {
 	if !strings.Contains(document, "Infinity") && !strings.Contains(document, "NaN") { // far quicker than a Replacer
 		return document
@@ -181,7 +182,7 @@ func (p *Plan) operator(n object) *operator {
 	return o
 }
 
-// describe finds an operator's columns, and what it needs of its rows.
+// describe fills in an operator's output columns, and which of its input rows must be in one batch.
 func (p *Plan) describe(o *operator, n object, in []columnID) {
 	switch o.out = in; o.name {
 	case "GET":
@@ -349,8 +350,8 @@ func (p *Plan) aggregate(o *operator, n object, in []columnID) {
 	}
 }
 
-// outerValues is the field of a join with the columns that a correlated subquery reads. The join's conditions
-// lack them if it numbersRows.
+// outerValues is the field of a join that lists the columns which a correlated subquery reads. If numbersRows is true
+// for the join, its conditions don't name these columns.
 const outerValues = "duplicate_eliminated_columns"
 
 // join reads a join. DuckDB has turned right joins into left ones.

@@ -44,8 +44,9 @@ func (p *Plan) UsesTimeZone() (uses bool) {
 	return uses
 }
 
-// Lasting says which columns of the answer are lasting: a combination of their values, once it is in the answer,
-// is there in all later runs. Given says the same about a table. Lasting returns nil if any row may vanish.
+// Lasting reports which columns of the answer are lasting. Once a combination of values of lasting columns is in the
+// answer, it stays there in all later runs. The argument given says which of the table's columns are lasting. Lasting
+// returns nil if any row may vanish.
 func (p *Plan) Lasting(table int, given []bool, isClock func(function string, arguments int) bool) (columns []bool) {
 	l := &lasting{plan: p, table: table, isClock: isClock, known: map[columnID]bool{}}
 	for i, id := range p.tables[table] {

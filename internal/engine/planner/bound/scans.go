@@ -32,10 +32,11 @@ func scansBelow(n object) (found Scans) {
 	return found
 }
 
-// maxTests limits the tests in the conditions on one table, since each row group takes them all.
+// maxTests limits the comparisons in the conditions on one table, because all of them run for each row group.
 const maxTests = 1000
 
-// Selection returns what all scans of a table read of the columns for which stored is true.
+// Selection returns the columns and rows that the scans of a table read. It considers only the columns for which
+// stored returns true.
 func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*workpb.Column) bool) *workpb.Selection {
 	selection, tests := &workpb.Selection{Table: table, Rows: &workpb.Condition{Operator: "OR"}}, 0
 	use := func(index any) bool {
@@ -64,7 +65,7 @@ func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*wo
 		}
 		selection.Rows.Operands = append(selection.Rows.Operands, all)
 	}
-	if len(selection.Rows.Operands) == 0 { // a scan that this plan hides then fails, instead of finding no rows
+	if len(selection.Rows.Operands) == 0 { // without a condition, a scan that this plan hides fails, instead of finding no rows
 		selection.Rows = nil
 	}
 	slices.Sort(selection.Columns)
@@ -76,7 +77,7 @@ func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*wo
 type filtered struct {
 	column *workpb.Column
 	typ    object
-	tests  int // that were made of the filter
+	tests  int // the number of comparisons that the filter has given so far
 }
 
 // operators has the operators of conditions, by DuckDB's names.

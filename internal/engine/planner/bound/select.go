@@ -143,8 +143,8 @@ func (s *Select) orders(o *operator) (keys []SortKey, err error) {
 	return keys, nil
 }
 
-// Find returns the index of a sort key among the columns that another query adds to the same rows; -1 if it
-// adds no such column.
+// Find looks for a sort key in the plan of another query, which has the same rows and appends columns to them. It
+// returns the key's index among the appended columns, or -1.
 func (s *Select) Find(key SortKey, in *Plan) int {
 	own, others := s.plan.meanings(), in.meanings()
 	if own.ofRows(s.Rows.root) != others.ofRows(in.root) {
@@ -153,7 +153,7 @@ func (s *Select) Find(key SortKey, in *Plan) int {
 	return slices.Index(others.ofColumns(in.root.out[min(len(s.plan.root.out), len(in.root.out)):]), own.ofColumn(key.id))
 }
 
-// ErrCollation is the reason for a value with a collation. That is a part of its type, which Arrow lacks.
+// ErrCollation says that a value has a collation. A collation is a part of the value's type, and Arrow can't carry it.
 var ErrCollation = errors.New("a collation can't be carried from batch to batch")
 
 // CheckAnswer returns why the rows of a SELECT's answer can't go from batches to a merge; nil if they can.
@@ -188,8 +188,8 @@ func hasCollation(v any) bool {
 	return false
 }
 
-// CheckGroups returns why the keys and aggregates of a SELECT can't be computed in parts; nil if they can.
-// It doesn't know which functions can be taken apart.
+// CheckGroups returns an error if the keys and aggregates of a SELECT can't be computed in parts. The caller must
+// check whether each aggregate function can be split.
 func (s *Select) CheckGroups() error {
 	o := s.aggregate
 	switch {

@@ -5,9 +5,10 @@ import (
 	"slices"
 )
 
-// Splittable returns the tables of a valid choice whose rows of one key may be in several batches, if each of
-// these batches has all rows of that key from the other tables. There are none unless the tables meet in inner
-// and left joins by `=`. A NULL key then matches nothing, so no batch needs all rows with that key.
+// Splittable returns the tables for which a frequent key may be spread over several batches. Each of these batches
+// then needs all rows with that key from the other tables. The choice must be valid. The result is empty unless the
+// tables meet in inner and left joins by `=`. In such joins a NULL key matches nothing, so no batch needs all rows
+// with that key.
 func (p *Plan) Splittable(choice Choice) []int {
 	if len(choice.Tables) < 2 || p.castTables(choice) > 1 {
 		return nil

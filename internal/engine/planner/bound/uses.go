@@ -19,8 +19,8 @@ const (
 	Computed
 )
 
-// Uses says which columns of its tables a query reads. It follows the answer, and all that decides on its
-// rows, back to the scans.
+// Uses says which columns of its tables a query reads. It traces the answer's columns, and the expressions that select
+// its rows, back to the scans.
 type Uses struct {
 	plan    *Plan
 	columns map[columnID][]demand
@@ -67,7 +67,8 @@ func (u *Uses) answer() *Uses {
 	return u
 }
 
-// Of returns the use of a table's column, or of the field of a STRUCT to which some names lead.
+// Of returns the use of a table's column. With field names, it returns the use of that field within the column's
+// STRUCT.
 func (u *Uses) Of(table, column int, fields ...string) (use Use) {
 	if ids := u.plan.tables[table]; column < len(ids) {
 		for _, d := range u.columns[ids[column]] {
@@ -145,7 +146,8 @@ func (u *Uses) column(id columnID, d demand) {
 	}
 }
 
-// value notes the columns that a field of an expression is computed from. Its references mean the columns in.
+// value notes the columns from which an expression is computed, or its field at a path. Column references are indexes
+// into `in`.
 func (u *Uses) value(v any, in []columnID, path fieldPath) {
 	switch v := v.(type) {
 	case []any:

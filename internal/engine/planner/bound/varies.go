@@ -9,7 +9,8 @@ import (
 // Every batch computes the subqueries over whole tables again. That is right only if they give the same
 // rows each time. This file finds the operators that may not.
 
-// volatileFunctions may give another value at each call. DuckDB also counts error, which gives none.
+// volatileFunctions may give another value at each call. DuckDB's own list also has error(), which never gives a
+// value.
 var volatileFunctions = strings.Fields(`
 	current_connection_id current_query current_query_id current_transaction_id currval gen_random_uuid
 	nextval pg_sleep random setseed sleep_ms stats uuid uuidv4 uuidv7 write_log`)
@@ -89,7 +90,8 @@ func (p *Plan) dependsOnOrder(o *operator) string {
 	return ""
 }
 
-// decide reports whether rows that agree in some keys agree in all of their columns that the query uses.
+// decide reports whether the keys determine a row: rows that are equal in the keys are equal in all columns that the
+// query uses.
 func (p *Plan) decide(keys, columns []columnID) bool {
 	return !slices.ContainsFunc(columns, func(id columnID) bool {
 		c := &p.columns[id]
@@ -144,12 +146,12 @@ func sortsArguments(call object, in []columnID) bool {
 	return len(columns) == len(arguments) && containsAll(keys, columns)
 }
 
-// isScalarSubquery reports whether an aggregate is the one with which DuckDB takes the only row of a subquery.
-// It lacks an index that every SELECT has.
+// isScalarSubquery reports whether DuckDB has added an aggregate to take the only row of a subquery. Such an aggregate
+// lacks the groupings_index that every SELECT has.
 func (o *operator) isScalarSubquery() bool { return number(o.node["groupings_index"]) == math.MaxInt }
 
-// isKeyValue reports whether a call is the one with which DuckDB keeps the value of a key that it compares in
-// another form, such as an interval.
+// isKeyValue reports whether DuckDB has added a call to keep a key's original value. It does that for keys that it
+// compares in a normalized form, such as intervals.
 func isKeyValue(call object) bool {
 	return text(call, "name") == "first" && text(call, "alias") == "__collated_group"
 }

@@ -74,7 +74,8 @@ func (p pickle) float(v float64) pickle {
 	return binary.BigEndian.AppendUint64(append(p, 'G'), math.Float64bits(v))
 }
 
-// call calls the type or function that precedes the last one to three values.
+// call appends the opcodes that call a type or function. The callable, and then its one to three arguments, must
+// already be in the pickle.
 func (p pickle) call(arguments byte) pickle { return append(p, 0x84+arguments, 'R') }
 
 // memoize moves the last value to the memo, under the next number.

@@ -49,7 +49,7 @@ type cutter struct {
 	long     *processor.BadRecord // the record that is being dropped because it is too long
 }
 
-// put passes on the records that add or last has just returned.
+// put sends complete records to the buffer. They must be the latest result of add or last.
 func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
 	if len(records) == 0 {
 		return nil

@@ -52,13 +52,6 @@ func (t *Table) Write(to io.Writer, width int) error {
 	return err
 }
 
-// Shown returns the indexes of the columns to show if the width is unlimited. It omits an optional
-// column if all of its cells are empty.
-func (t *Table) Shown() []int {
-	shown, _ := t.fit(0)
-	return shown
-}
-
 // fit chooses the columns to show, and returns their indexes. It also returns the width of every column.
 // The parameter width is the maximum line length in characters; 0 means no limit.
 func (t *Table) fit(width int) (shown []int, widths []int) {

@@ -42,11 +42,10 @@ type Proxy struct {
 	transport *http.Transport
 	ended     context.Context // of the test
 
-	mu            sync.Mutex
-	requests      []*Request
-	running, peak int
-	delay         time.Duration
-	hook          func(Request) Fault
+	mu       sync.Mutex
+	requests []*Request
+	delay    time.Duration
+	hook     func(Request) Fault
 }
 
 // NewProxy starts a proxy for a web server's URL. It stops with the test.
@@ -90,18 +89,11 @@ func (p *Proxy) Bytes() (n int64) {
 	return n
 }
 
-// Peak returns the most requests at once since Reset. It depends on timing: to demand a number, use Gather.
-func (p *Proxy) Peak() int {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.peak
-}
-
 // Reset forgets the requests so far.
 func (p *Proxy) Reset() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.requests, p.peak = nil, 0
+	p.requests = nil
 }
 
 // Delay adds latency to each request.
@@ -179,15 +171,8 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 	r.Sent = int64(len(body))
 	p.mu.Lock()
 	p.requests = append(p.requests, r)
-	p.running++
-	p.peak = max(p.peak, p.running)
 	hook, delay := p.hook, p.delay
 	p.mu.Unlock()
-	defer func() {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.running--
-	}()
 	var f Fault
 	if hook != nil {
 		f = hook(*r)

@@ -30,4 +30,7 @@
 //   - Which bookmarks may a worker reach? coversBookmark, checkBookmarkOwner in bookmarks.go.
 //   - When is a leader taken for hung? watchOwner in health.go.
 //   - May a drained leader hand over? awaitFollower in handover.go.
+//   - How do outputs become one file? resultFile in passing.go.
+//   - How is an unordered result resumed? passUnordered in unordered.go, and writeEarly in
+//     internal/engine/stream/unordered.go.
 package coordinator

@@ -49,6 +49,25 @@
 //
 // No batch is stopped for being slow, unless its job or the operator has set a time limit.
 //
+// # Terms
+//
+//   - basis: the number of facts that a lease depends on. The lease is void if a failover loses one of them.
+//   - seal: the coordinator's signature (an HMAC) on a fence. It proves the grant to a later leader.
+//   - ancestor: the batch, as it was first cut, of which a smaller batch is a part.
+//   - alone: with nothing else beside it. A batch that may have crashed a worker is isolated: it must run alone.
+//   - recut: to stop a slow stage's few batches, and cut their ranges again for all slots.
+//   - seat: the slots that a worker holds for a stream between two leases of its keeper.
+//   - stage of calls: a stage with a function, or a program for each record. Its batches can stop before any
+//     record.
+//   - release, postpone: to give up the records behind a running call; to leave a retry to a later lease.
+//   - anchor, guest: a lease with a slot, and the leases that share its process without one.
+//   - doubt: the suspicion that a host has caused a failure. The work waits for another host.
+//   - lone worker: the worker in the process of run. If there are hosts, it only plans and commits.
+//   - pile, pack: small neighbouring outputs that are joined in the ledger's state, and the object into which a
+//     full pile moves.
+//   - chronicle: a job's timeline, stage times, items and errors. It is only for display, and is not logged.
+//   - item: the file or value of a call, a bad record, or else the input of a batch.
+//
 // # Where each rule is
 //
 //   - May this batch run on this worker? fit in fit.go.
@@ -112,4 +131,6 @@
 //   - How long is a failed stream kept? AwaitsRetry in state/reopen.go, dropContinued in bookmarks.go.
 //   - Which keys are forgotten at the limit? pruneKeys in keys.go.
 //   - Which time does a new leader start from? startTime in clock.go.
+//   - Which state do clients see? PublicState in state/reopen.go.
+//   - Does a retry add to its output, or replace it? Repair in state/reopen.go.
 package ledger

@@ -9,6 +9,8 @@
 //	excerpt      fetches what a query needs of remote Parquet files
 //	reader       decodes CSV, JSON and lines into Arrow batches
 //	format       converts between a step's input or output and the file formats
+//	printed      detects JSON or CSV in a program's output
+//	values       knows which runs of a program an incremental job has made
 //	processor    the contract of a step
 //	processors   the steps: sql, command, python, function; chain joins them
 //	duckdb       the SQL engine (cgo)
@@ -24,6 +26,18 @@
 //	avrofile     reads Avro files, with the columns that schema gives them
 //	temp         temporary folders
 //	uploads      the files that a client sent with its job
+//
+// # Terms
+//
+//   - form: the part of an Arrow field that DuckDB's types lack, such as a tensor's shape.
+//   - widen: to replace a column's guessed type by one that holds more values.
+//   - run: one process of a program, for one item.
+//   - held record, probe: a stream's record whose calls have failed, and which waits for another call's success; a
+//     call that tests whether an outage is over.
+//   - label: an expression from which a window's start can be computed, such as the window's end.
+//   - time probe: the query that reads the time of a stream's records before the steps that may drop them.
+//   - draft: a bookmark's planned commit. Its tag names its output files.
+//   - manifest: the files and the mark of an epoch that a stream commits to a folder.
 //
 // # Where each rule is
 //
@@ -125,5 +139,27 @@
 //     sink/table/replace.go, Discard in sink/table/commit.go.
 //   - Which types does a new table get? storedTypes in sink/table/columns.go.
 //   - How is a mark written? markEncoder in stream/mark.go.
+//   - When does a query wait for a function's columns? addFlowing in planner/undeclared.go.
+//   - Which columns of an answer keep their shapes? Forms in planner/bound/forms.go.
+//   - When do two steps share their batches? separateLimits in planner/limits.go.
+//   - Which stages form a pipeline? linkPipelines in planner/pipeline.go.
+//   - Is a program's output JSON, CSV or lines? layoutOf in printed/detect.go.
+//   - Which Python value does an Arrow type become? value in processors/python/columns.go.
+//   - When is a file read for a Python function? prepare in processors/python/content.go.
+//   - How does a send continue after a failure? Send in sink/send.go.
+//   - How does a reader notice a commit? listCommitted in source/commits.go.
+//   - When does an output not fit its bookmark? misfit in sink/bookmark_open.go.
+//   - What happens to a bookmark's interrupted commit? settle in sink/bookmark_open.go.
+//   - When has another job replaced the input? compareEditions in planner/increment_editions.go.
+//   - When has a query changed between runs? checkDefinition in planner/definition.go.
+//   - Which secret, certificate or token may an address get? Access in network/network.go.
+//   - What is wrong with a login to Kafka? explainLogin in kafka/login.go.
+//   - Which columns does a schema give, or add? Extend in schema/schema.go.
+//   - How does a stream get a new column? grow in stream/grow.go, and Grow in planner/schemas.go.
+//   - Is a registry down, or a message bad? classify in kafka/registry.go.
+//   - Where does a job or a stream continue in a topic? Resume in kafka/partitions.go.
+//   - Which URLs may a job reach? checkRemote in roots/remote.go.
+//   - When does a program's run end? awaitRun in processors/command/children.go.
+//   - Has a program failed, or is its worker lost? Check in processor/shutdown.go.
 //   - Which addresses may a job reach? Rules in network/network.go.
 package engine

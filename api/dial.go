@@ -53,7 +53,7 @@ type DialOption struct {
 // WithGRPC passes options to gRPC, such as an interceptor or a dialer.
 func WithGRPC(options ...grpc.DialOption) DialOption { return DialOption{grpc: options} }
 
-// TLSFiles holds the paths of the PEM files that mutual TLS needs. The command millrace certs
+// TLSFiles holds the paths of the PEM files that mutual TLS needs. The command millrace admin certs
 // creates them.
 type TLSFiles struct {
 	// Cert is the client's certificate. Its roles decide which calls the client may make.
@@ -88,6 +88,6 @@ func WithTLS(files TLSFiles) DialOption {
 	return WithGRPC(grpc.WithTransportCredentials(mtls.ClientCredentials(mtls.ClientConfig(reload, mtls.Coordinator))))
 }
 
-// WithPKI is [WithTLS] for a key folder that millrace certs has created. It uses the files ca.crt,
+// WithPKI is [WithTLS] for a key folder that millrace admin certs has created. It uses the files ca.crt,
 // NAME.crt and NAME.key. Every such folder has the names "client" and "operator".
 func WithPKI(folder, name string) DialOption { return WithTLS(TLSFiles(mtls.FilesIn(folder, name))) }

@@ -89,7 +89,7 @@ func ExampleClient_Submit() {
 	// Output: true
 }
 
-// Connect with a certificate from the key folder that millrace certs has created.
+// Connect with a certificate from the key folder that millrace admin certs has created.
 func ExampleWithPKI() {
 	addr, keyFolder, stop := startCoordinatorWithTLS()
 	defer stop()

@@ -28,7 +28,7 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 	return askLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
 		switch banned := l.ledger.State().Banned; {
 		case r.GetLift() && !slices.Contains(banned, name):
-			return nil, rpc.Errorf(api.NotFound, "%s is not banned; millrace ban --list shows the banned names", name)
+			return nil, rpc.Errorf(api.NotFound, "%s is not banned; millrace admin ban --list shows the banned names", name)
 		case !r.GetLift() && len(banned) >= maxBans:
 			return nil, rpc.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans)
 		}

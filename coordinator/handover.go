@@ -38,7 +38,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 	case !named && r.GetTerm() < own.GetTerm(): // the call is repeated, because its answer was lost
 		return &pb.DrainCoordinatorResponse{Ends: r.GetAddress(), Next: own.GetAddress()}, nil
 	case !named || r.GetTerm() != own.GetTerm():
-		return nil, rpc.Errorf(api.Conflict, "the leader has changed: %s leads in term %d, and was not drained; check with millrace coordinators, and drain it if you still want to",
+		return nil, rpc.Errorf(api.Conflict, "the leader has changed: %s leads in term %d, and was not drained; check with millrace admin coordinators, and drain it if you still want to",
 			own.GetAddress(), own.GetTerm())
 	}
 	next, err := c.findFollower(ctx, peers, own)

@@ -162,6 +162,6 @@ func (in *inspection) aboutCertificate() []*pb.Attention {
 	if in.certificateEnd.IsZero() || time.Until(in.certificateEnd) > identity.WarnBefore {
 		return nil
 	}
-	return []*pb.Attention{{Text: fmt.Sprintf("The coordinator's certificate is valid only until %s UTC: issue a new one (millrace certs).",
+	return []*pb.Attention{{Text: fmt.Sprintf("The coordinator's certificate is valid only until %s UTC: issue a new one (millrace admin certs).",
 		in.certificateEnd.UTC().Format(time.DateTime))}}
 }

@@ -265,7 +265,7 @@ func (s sourceFiles) beyond() error {
 	if kept := plan.Count(s.plan); kept < s.count {
 		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.count, s.job, kept)
 	}
-	return rpc.Errorf(api.Invalid, "job %s does not read that file: millrace explain %s lists its files", s.job, s.job)
+	return rpc.Errorf(api.Invalid, "job %s does not read that file: millrace get --explain %s lists its files", s.job, s.job)
 }
 
 func (s sourceFiles) unreadable(err error) error {

@@ -124,7 +124,7 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	case a.Code == ledger.AnswerNothing:
 		return nil, l.nothingToRetry(sj)
 	case a.Code == ledger.AnswerRunning && (sj.Reopened == 0 || c.Revision != nil):
-		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace watch %[1]s waits for it", l.names.name(sj.ID))
+		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace get --watch %[1]s waits for it", l.names.name(sj.ID))
 	case a.Code != ledger.AnswerRunning:
 		return nil, l.refusal(a, "")
 	}

@@ -23,7 +23,7 @@ import (
 // client issues a client certificate for name, and returns a connection that uses it.
 func (c *cluster) client(name string) *grpc.ClientConn {
 	c.Helper()
-	if got := c.run("certs", "pki", "--name", name, "--role", "client"); got.status != 0 {
+	if got := c.run("admin", "certs", "pki", "--name", name, "--role", "client"); got.status != 0 {
 		c.Fatalf("certs: %+v", got)
 	}
 	at := func(file string) string { return filepath.Join(c.dir, "pki", file) }

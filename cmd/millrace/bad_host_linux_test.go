@@ -109,7 +109,7 @@ func TestPoolSSHRefusesAHostWithoutTheDisk(t *testing.T) {
 	s.withNewPool(func() {
 		s.waitForLog(s.members["up"], "n1 can't be used: /srv on n1 is not the folder that this machine and n")
 		s.prints(s.onHead("submit", "--wait", "--shell", "--command", "echo {} >/srv/out/ran", ":::", "a"), "")
-		if got := s.onHead("drain", "n2"); !strings.Contains(got.stdout, "\nn2-") || !strings.Contains(got.stderr, "may start another") {
+		if got := s.onHead("workers", "drain", "n2"); !strings.Contains(got.stdout, "\nn2-") || !strings.Contains(got.stderr, "may start another") {
 			t.Errorf("drain by a host's name: %+v", got)
 		}
 	}, "--data-root", "/srv", "--max=1", "--idle-exit=1h")

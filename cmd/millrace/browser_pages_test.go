@@ -89,7 +89,7 @@ func (s *visit) wantPaused(id string, want bool) {
 
 func (s *visit) runningJob() {
 	files := s.writeOrders()
-	id := s.c.begin("revenue.yaml", "--batch-files", "1")
+	id := s.c.begin("revenue.yaml", "--batch", "1files")
 	s.c.eventually("two thirds are done", func() bool { return s.c.job(id).GetStats().GetItems().GetDone() >= int64(files*2/3) })
 	s.openJob(id)
 	s.sees("main[data-state=running] #strip svg")

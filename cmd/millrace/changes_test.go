@@ -106,7 +106,7 @@ func TestChangeCaptureGuide(t *testing.T) {
 	}
 	runJobs := func() {
 		for i := range commands {
-			w.done(w.run(args(i, "job", "run", "--incremental", "--batches", "7")...), "")
+			w.done(w.run(args(i, "job", "run", "--incremental", "--batch", "1/7")...), "")
 			db.is(fmt.Sprint("TABLE job", i, " ORDER BY id"), source.String())
 		}
 	}

@@ -73,7 +73,7 @@ func TestPythonReadsResults(t *testing.T) {
 	}
 	w := parallel(t, map[string]string{"a.csv": "n,square\n" + rows.String(), "b.csv": "n,square\n" + rows.String()})
 	c := w.newCluster(2)
-	id := c.begin("--sql", "SELECT n, square FROM input", "--batches", "4", "*.csv")
+	id := c.begin("--sql", "SELECT n, square FROM input", "--batch", "1/4", "*.csv")
 	want := "2000 ['n', 'square']\n{'n': 0, 'square': 0}\n{'n': 1, 'square': 1}\n{'n': 2, 'square': 4}\n"
 	c.done(c.python("", "result.py", c.server(), id), want)
 	none := c.begin("--sql", "SELECT n FROM input WHERE n < 0", "*.csv")
@@ -98,7 +98,7 @@ func TestOtherClientsReadWholeResults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	id := fmt.Sprintf(`{"id": %q}`, c.begin("--sql", "SELECT n FROM input", "--batches", "4", "rows.csv"))
+	id := fmt.Sprintf(`{"id": %q}`, c.begin("--sql", "SELECT n FROM input", "--batch", "1/4", "rows.csv"))
 	got := c.curl("-plaintext", "-import-path", protos, "-proto", "millrace/v1/job_service.proto", "-d", id, c.server(), "millrace.v1.JobService/ReadResult")
 	var file bytes.Buffer
 	for chunks := json.NewDecoder(strings.NewReader(got.stdout)); chunks.More(); {

@@ -68,7 +68,7 @@ func TestBucketJoinWithoutASharedDisk(t *testing.T) {
 		c.attached(name)
 	}
 	query := fmt.Sprintf("SELECT id, country, amount FROM '%s' JOIN '%s' USING (customer)", b.URL("shop/orders/*.csv"), b.URL("shop/customers.parquet"))
-	c.done(c.submit("-q", query, "--batches=6", "--partitions=3", "-o", b.URL("shop/sales"), "--output-format", "parquet", "--partition-by", "country"), "")
+	c.done(c.submit("-q", query, "--batch=1/6", "--partitions=3", "-o", b.URL("shop/sales"), "--output-format", "parquet", "--partition-by", "country"), "")
 	if !killed.Load() {
 		t.Error("no worker was killed")
 	}

@@ -36,7 +36,7 @@ func (w *world) asking(workers int, flags ...string) (*cluster, *gate) {
 // asks submits a job that runs `ask` over the given number of lines, one line per batch.
 func (c *cluster) asks(name string, lines int, flags ...string) string {
 	c.Helper()
-	return c.begin(append([]string{"--function", "ask", "--batch-records", "1", "--speculate=false", c.lines(name, lines)}, flags...)...)
+	return c.begin(append([]string{"--function", "ask", "--batch", "1", "--speculate=false", c.lines(name, lines)}, flags...)...)
 }
 
 // has checks that a job is done, and that its result has each line once, in order.
@@ -57,7 +57,7 @@ func TestKilledWorker(t *testing.T) {
 				lines[i] += strings.Repeat(".", padding)
 			}
 			c.write("in.txt", strings.Join(lines, "\n")+"\n")
-			id := c.begin("--function", "ask", "--batch-records", "1", "--speculate=false", "in.txt")
+			id := c.begin("--function", "ask", "--batch", "1", "--speculate=false", "in.txt")
 			held := map[string]*question{}
 			for len(held) < 3 {
 				q := g.next()
@@ -153,18 +153,18 @@ func TestOperatorsEmptyWorkers(t *testing.T) {
 		q := g.next()
 		held[q.worker] = q
 	}
-	c.done(outcome{status: c.run("cordon", "w1").status}, "")
+	c.done(outcome{status: c.run("workers", "cordon", "w1").status}, "")
 	if w := c.worker("w1"); jobspec.ShortName(w.GetState()) != "cordoned" {
 		t.Errorf("%+v", w)
 	}
-	c.done(outcome{status: c.run("drain", "--label", "rack=7").status}, "")
+	c.done(outcome{status: c.run("workers", "drain", "--label", "rack=7").status}, "")
 	held["rack-1"].pass()
 	c.exits(c.members["rack-1"], 0)
 	held["w1"].pass()
 	c.eventually("the job waits", func() bool {
 		return strings.Contains(c.waitReasons(id), "cordoned")
 	})
-	c.done(outcome{status: c.run("uncordon", "w1").status}, "")
+	c.done(outcome{status: c.run("workers", "uncordon", "w1").status}, "")
 	if q := g.next(); q.worker != "w1" {
 		t.Errorf("%s runs %q", q.worker, q.line)
 	} else {
@@ -172,7 +172,7 @@ func TestOperatorsEmptyWorkers(t *testing.T) {
 	}
 	g.opens()
 	c.has(id, "line", 6)
-	if got := c.run("drain", "nobody"); got.status != 1 || !strings.Contains(got.stderr, "nobody") {
+	if got := c.run("workers", "drain", "nobody"); got.status != 1 || !strings.Contains(got.stderr, "nobody") {
 		t.Errorf("%+v", got)
 	}
 }
@@ -180,7 +180,7 @@ func TestOperatorsEmptyWorkers(t *testing.T) {
 // A cordon applies to the worker's name, so it survives a restart of the worker.
 func TestCordonOutlivesTheWorker(t *testing.T) {
 	c, _ := asking(t, 1)
-	c.run("cordon", "w1")
+	c.run("workers", "cordon", "w1")
 	c.members["w1"].kill()
 	c.start("w1")
 	c.eventually("the new w1 is cordoned", func() bool {
@@ -276,7 +276,7 @@ func TestWorkerWithoutTheProgram(t *testing.T) {
 // keys, and cordons.
 func TestCoordinatorRestarts(t *testing.T) {
 	c, g := asking(t, 3)
-	c.done(outcome{status: c.run("cordon", "w3").status}, "")
+	c.done(outcome{status: c.run("workers", "cordon", "w3").status}, "")
 	ended := c.begin("--key", "nightly", "--function", "same", c.lines("ended", 3))
 	c.ends(ended, "done")
 	running := c.asks("line", 6)

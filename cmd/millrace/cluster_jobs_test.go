@@ -49,14 +49,14 @@ stages:
 	for name, args := range map[string][]string{
 		"a job file":    {"group.yaml"},
 		"a chain":       {"chain.yaml"},
-		"a filter":      {"--batches", "13", "--sql", "SELECT * FROM input WHERE amount % 3 = 0", "sales/*.csv"},
+		"a filter":      {"--batch", "1/13", "--sql", "SELECT * FROM input WHERE amount % 3 = 0", "sales/*.csv"},
 		"a median":      {"--sql", "SELECT median(amount) AS m FROM input", "sales/*.csv"},
-		"distinct":      {"--batches", "9", "--sql", "SELECT count(DISTINCT item) AS items FROM input", "sales/*.csv"},
+		"distinct":      {"--batch", "1/9", "--sql", "SELECT count(DISTINCT item) AS items FROM input", "sales/*.csv"},
 		"a program":     {"--command", "wc -l", "sales/*.csv"},
-		"a shell":       {"--shell", "--batches", "5", "--command", "sort | head -n 3", "sales/*.csv"},
-		"JSON":          {"--batches", "4", "--output-format", "json", "--sql", "SELECT region, sum(amount) AS s FROM input GROUP BY region ORDER BY region", "sales/*.csv"},
-		"a limit":       {"--batches", "20", "--sql", "SELECT amount FROM input ORDER BY amount DESC LIMIT 5", "sales/*.csv"},
-		"many outputs":  {"--batches", "200", "--sql", "SELECT amount FROM input", "sales/*.csv"},
+		"a shell":       {"--shell", "--batch", "1/5", "--command", "sort | head -n 3", "sales/*.csv"},
+		"JSON":          {"--batch", "1/4", "--output-format", "json", "--sql", "SELECT region, sum(amount) AS s FROM input GROUP BY region ORDER BY region", "sales/*.csv"},
+		"a limit":       {"--batch", "1/20", "--sql", "SELECT amount FROM input ORDER BY amount DESC LIMIT 5", "sales/*.csv"},
+		"many outputs":  {"--batch", "1/200", "--sql", "SELECT amount FROM input", "sales/*.csv"},
 		"inline":        {"--sql", "SELECT count(*) AS n FROM input", "group.yaml"},
 		"nothing found": {"--sql", "SELECT * FROM input WHERE amount < 0", "sales/*.csv"},
 	} {
@@ -75,7 +75,7 @@ func TestClusterWritesFiles(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, sales(4, 500))
 	c := w.newCluster(3)
-	args := []string{"--batches", "10", "--sql", "SELECT * FROM input WHERE amount % 2 = 1", "--output-format", "csv", "sales/*.csv"}
+	args := []string{"--batch", "1/10", "--sql", "SELECT * FROM input WHERE amount % 2 = 1", "--output-format", "csv", "sales/*.csv"}
 	w.done(w.run(append([]string{"run", "-q", "--output", "here"}, args...)...), "")
 	w.done(c.submit(append([]string{"-q", "--output", "there"}, args...)...), "")
 	if here, there := w.written("here"), w.written("there"); len(here) != 10 || !slices.Equal(here, there) {
@@ -92,7 +92,7 @@ func TestClusterRunsJobsTogether(t *testing.T) {
 	c := w.newCluster(2)
 	ids := map[string]string{}
 	for i := range 6 {
-		ids[c.begin("--batches", fmt.Sprint(5+i), "--sql", fmt.Sprintf("SELECT sum(amount * %d) AS s FROM input", i), "sales/*.csv")] = fmt.Sprintf("s\n%d\n", i*1999*1000)
+		ids[c.begin("--batch", fmt.Sprint("1/", 5+i), "--sql", fmt.Sprintf("SELECT sum(amount * %d) AS s FROM input", i), "sales/*.csv")] = fmt.Sprintf("s\n%d\n", i*1999*1000)
 	}
 	for id, want := range ids {
 		w.done(c.run("result", id), want)
@@ -109,10 +109,10 @@ func TestSmallJobsNeedNotWait(t *testing.T) {
 	c := w.newCluster(0)
 	g := c.newGate()
 	c.start("w1")
-	large := c.begin("--function", "ask", "--batch-records", "1", w.lines("large", 50))
+	large := c.begin("--function", "ask", "--batch", "1", w.lines("large", 50))
 	g.next().pass()
 	held := g.next()
-	small := c.begin("--function", "ask", "--batch-records", "1", w.lines("small", 1))
+	small := c.begin("--function", "ask", "--batch", "1", w.lines("small", 1))
 	held.pass()
 	for i := range 50 {
 		q := g.next()
@@ -121,7 +121,7 @@ func TestSmallJobsNeedNotWait(t *testing.T) {
 			break
 		}
 		if i >= 25 { // far more than the worker has queued
-			t.Fatalf("the small job waits behind the large one: %s\n%+v\n%+v\n%s", q.line, c.run("explain", small), c.job(small), c.logs())
+			t.Fatalf("the small job waits behind the large one: %s\n%+v\n%+v\n%s", q.line, c.run("get", "--explain", small), c.job(small), c.logs())
 		}
 	}
 	c.ends(small, "done")

@@ -14,8 +14,8 @@ func TestKeptResult(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, sales(3, 400))
 	c := w.newCluster(2)
-	want := w.run("run", "-q", "--batches", "8", "--sql", "SELECT * FROM input WHERE amount % 5 = 0", "sales/*.csv").stdout
-	id := c.begin("--batches", "8", "--sql", "SELECT * FROM input WHERE amount % 5 = 0", "sales/*.csv")
+	want := w.run("run", "-q", "--batch", "1/8", "--sql", "SELECT * FROM input WHERE amount % 5 = 0", "sales/*.csv").stdout
+	id := c.begin("--batch", "1/8", "--sql", "SELECT * FROM input WHERE amount % 5 = 0", "sales/*.csv")
 	for range 3 {
 		w.done(c.run("result", id), want)
 	}
@@ -36,8 +36,8 @@ func TestResultOutlivesItsWorkers(t *testing.T) {
 	w := parallel(t, nil)
 	w.program = functions
 	c := w.newCluster(2)
-	small := c.begin("--function", "same", "--batches", "7", c.lines("small", 100))
-	large := c.begin("--function", "same", "--batches", "7", c.lines("large", 300000))
+	small := c.begin("--function", "same", "--batch", "1/7", c.lines("small", 100))
+	large := c.begin("--function", "same", "--batch", "1/7", c.lines("large", 300000))
 	c.ends(small, "done")
 	c.ends(large, "done")
 	c.members["w1"].kill()
@@ -57,7 +57,7 @@ func TestKeyedExchangeOutlivesWorkers(t *testing.T) { countDespiteKill(t, "--par
 // countDespiteKill runs a keyed function, and kills a worker that has finished one batch and runs another.
 func countDespiteKill(t *testing.T, flags ...string) {
 	c, g := asking(t, 2, "--lease", "10m")
-	id := c.begin(append(flags, "--function", "count", "--batch-records", "1", c.lines("line", 6))...)
+	id := c.begin(append(flags, "--function", "count", "--batch", "1", c.lines("line", 6))...)
 	held := map[string]*question{}
 	for len(held) < 2 {
 		q := g.next()
@@ -80,7 +80,7 @@ func TestStreamedResult(t *testing.T) {
 	w.program = functions
 	c := w.newCluster(2)
 	name := c.lines("line", 20000)
-	got := c.submit("-q", "--keep", "0", "--function", "same", "--batches", "50", name)
+	got := c.submit("-q", "--keep", "0", "--function", "same", "--batch", "1/50", name)
 	c.done(got, c.read(name))
 	if list := c.run("list", "--json"); strings.Count(list.stdout, `"kept": false`) != 1 {
 		t.Errorf("%+v", list)
@@ -93,7 +93,7 @@ func TestManyOutputsOnManyWorkers(t *testing.T) {
 	w.program = functions
 	c := w.newCluster(3)
 	name := c.lines("line", 3000)
-	id := c.begin("--function", "same", "--batch-records", "1", name)
+	id := c.begin("--function", "same", "--batch", "1", name)
 	c.ends(id, "done")
 	c.done(c.run("result", id), c.read(name))
 	if j := c.job(id); j.GetStats().GetBatchesDone() != 3000 {

@@ -14,9 +14,9 @@ func TestMissingFunctionIsAwaited(t *testing.T) {
 	w := parallel(t, nil)
 	c := w.newCluster(1)
 	w.program = functions
-	id := c.begin("--function", "same", c.lines("line", 4), "--batches", "2")
+	id := c.begin("--function", "same", c.lines("line", 4), "--batch", "1/2")
 	c.eventually("explain says what is missing", func() bool {
-		got := c.run("explain", id)
+		got := c.run("get", "--explain", id)
 		return strings.Contains(got.stdout, "function:same")
 	})
 	if got := c.run("get", id); !strings.Contains(got.stdout, "function:same") {
@@ -35,7 +35,7 @@ func TestLabels(t *testing.T) {
 	c.lines("line", 3)
 	id := c.begin("job.yaml")
 	c.eventually("explain says what is missing", func() bool {
-		return strings.Contains(c.run("explain", id).stdout, "pool")
+		return strings.Contains(c.run("get", "--explain", id).stdout, "pool")
 	})
 	c.start("night", "--label", "pool=night", "--zone", "here")
 	c.has(id, "line", 3)
@@ -53,11 +53,11 @@ func TestAllowedPrograms(t *testing.T) {
 	c.done(c.submit("-q", "--command", "wc -l", "a.txt"), "2\n")
 	id := c.begin("--command", "cat", "a.txt")
 	c.eventually("explain says what is missing", func() bool {
-		return strings.Contains(c.run("explain", id).stdout, "--allow-command cat")
+		return strings.Contains(c.run("get", "--explain", id).stdout, "--allow-command cat")
 	})
 	shell := c.begin("--shell", "--command", "cat | wc -l", "a.txt")
 	c.eventually("a shell is a program", func() bool {
-		return strings.Contains(c.run("explain", shell).stdout, "--allow-command /bin/sh")
+		return strings.Contains(c.run("get", "--explain", shell).stdout, "--allow-command /bin/sh")
 	})
 	c.startProgram(millrace, "w2", "--data-root", c.dir, "--allow-command", "*")
 	c.ends(id, "done")
@@ -134,7 +134,7 @@ func TestQuotas(t *testing.T) {
 		t.Errorf("slots: %v", count)
 	}
 	c.eventually("explain tells of the quota", func() bool {
-		return strings.Contains(c.run("explain", anna).stdout, "quota")
+		return strings.Contains(c.run("get", "--explain", anna).stdout, "quota")
 	})
 	for _, q := range waiting {
 		q.pass()

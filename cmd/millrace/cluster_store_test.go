@@ -24,7 +24,7 @@ func TestAWorkerThatCanReadTheStore(t *testing.T) {
 		t.Run("share="+share, func(t *testing.T) {
 			w := parallel(t, nil)
 			w.program = functions
-			if got := w.run("certs", "pki"); got.status != 0 {
+			if got := w.run("admin", "certs", "pki"); got.status != 0 {
 				t.Fatalf("certs: %+v", got)
 			}
 			c := w.newCluster(0, append(certificate("coordinator"), "--share-store="+share)...)

@@ -191,14 +191,14 @@ func (c *cluster) job(id string) *pb.Job {
 func (c *cluster) waitReasons(id string) string {
 	c.Helper()
 	explained := &workpb.ExplainJobResponse{}
-	c.decode(explained, "explain", id)
+	c.decode(explained, "get", "--explain", id)
 	return strings.Join(explained.GetWaiting(), " ")
 }
 
 // ends waits until a job ends, and checks its final state.
 func (c *cluster) ends(id, state string) {
 	c.Helper()
-	c.run("watch", id)
+	c.run("get", "--watch", id)
 	if j := c.job(id); jobspec.ShortName(j.GetState()) != state {
 		c.Errorf("job %s is %s, want %s: %+v\n%s", id, j.State, state, j, c.logs())
 	}

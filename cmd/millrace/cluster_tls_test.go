@@ -12,7 +12,7 @@ func secured(t *testing.T, flags ...string) *cluster {
 	t.Helper()
 	w := parallel(t, nil)
 	w.program = functions
-	if got := w.run("certs", "pki"); got.status != 0 {
+	if got := w.run("admin", "certs", "pki"); got.status != 0 {
 		t.Fatalf("certs: %+v", got)
 	}
 	c := w.newCluster(0, append(certificate("coordinator"), flags...)...)
@@ -47,7 +47,7 @@ func TestRolesByCertificate(t *testing.T) {
 	c.done(c.as("operator", "submit", "-q", "--wait", "--function", "same", name), c.read(name))
 	for role, command := range map[string][]string{
 		"worker":      {"submit", "--function", "same", name},
-		"client":      {"drain", "w1"},
+		"client":      {"workers", "drain", "w1"},
 		"coordinator": {"submit", "--function", "same", name},
 	} {
 		if got := c.as(role, command[0], command[1:]...); got.status != 1 || !strings.Contains(got.stderr, role) {
@@ -59,7 +59,7 @@ func TestRolesByCertificate(t *testing.T) {
 	}
 	posing := c.startProgram(functions, "posing", append(certificate("client"), "--data-root", c.dir)...)
 	c.exits(posing, 1, "worker")
-	c.done(outcome{status: c.as("operator", "drain", "w1").status}, "")
+	c.done(outcome{status: c.as("operator", "workers", "drain", "w1").status}, "")
 	c.exits(c.members["w1"], 0)
 }
 
@@ -67,7 +67,7 @@ func TestRolesByCertificate(t *testing.T) {
 func TestSecuredResults(t *testing.T) {
 	c := secured(t)
 	name := c.lines("line", 60000)
-	got := c.as("client", "submit", "--function", "same", "--batches", "20", name)
+	got := c.as("client", "submit", "--function", "same", "--batch", "1/20", name)
 	id := strings.TrimSpace(got.stdout)
 	c.done(c.as("client", "result", id), c.read(name))
 	c.done(c.as("operator", "result", id), c.read(name))
@@ -79,7 +79,7 @@ func TestSecuredResults(t *testing.T) {
 // Certificates from another CA are refused.
 func TestStrangersCertificates(t *testing.T) {
 	c := secured(t)
-	if got := c.run("certs", "other"); got.status != 0 {
+	if got := c.run("admin", "certs", "other"); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
 	c.write("both.crt", c.read("pki/ca.crt")+c.read("other/ca.crt"))

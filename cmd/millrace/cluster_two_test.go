@@ -22,7 +22,7 @@ func TestTwoCoordinators(t *testing.T) {
 	name := c.lines("line", 20)
 	for _, each := range []*cluster{c, other} {
 		at := []string{"--server", each.server()}
-		c.done(c.submit(append(at, "-q", "--function", "same", "--batches", "5", name)...), c.read(name))
+		c.done(c.submit(append(at, "-q", "--function", "same", "--batch", "1/5", name)...), c.read(name))
 	}
 	c.eventually("each shows whose workers are with the other", func() bool {
 		here, there := c.run("workers"), c.run("workers", "--server", other.server())

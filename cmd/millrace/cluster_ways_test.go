@@ -38,7 +38,7 @@ func TestAddresses(t *testing.T) {
 		if said := c.members["w1"].printed["gossip"]; !strings.HasPrefix(said, "[::1]:") {
 			t.Errorf("w1 gossips at %s", said)
 		}
-		c.has(c.begin("--function", "same", "--batches", "9", c.lines("line", 9)), "line", 9)
+		c.has(c.begin("--function", "same", "--batch", "1/9", c.lines("line", 9)), "line", 9)
 	})
 }
 
@@ -46,8 +46,8 @@ func TestAddresses(t *testing.T) {
 func TestKilledWorkerOfAFileJob(t *testing.T) {
 	c, g := asking(t, 3, "--lease", "10m")
 	name := c.lines("line", 9)
-	c.done(c.run("run", "-q", "--function", "same", "--batch-records", "1", "--output", "quiet", name), "")
-	id := c.begin("--function", "ask", "--batch-records", "1", "--output", "out", name)
+	c.done(c.run("run", "-q", "--function", "same", "--batch", "1", "--output", "quiet", name), "")
+	id := c.begin("--function", "ask", "--batch", "1", "--output", "out", name)
 	held := map[string]*question{}
 	for len(held) < 3 {
 		q := g.next()
@@ -70,7 +70,7 @@ func TestKilledWorkerOfAFileJob(t *testing.T) {
 // If an output file disappears before the commit, the job fails and publishes no file.
 func TestLostOutputFile(t *testing.T) {
 	c, g := asking(t, 1)
-	id := c.begin("--function", "ask", "--batch-records", "1", "--output", "out", c.lines("line", 2))
+	id := c.begin("--function", "ask", "--batch", "1", "--output", "out", c.lines("line", 2))
 	g.next().pass()
 	last := g.next()
 	c.eventually("the first file is written", func() bool { return c.job(id).GetStats().GetBatchesDone() == 1 })
@@ -101,10 +101,10 @@ func TestJobsUnderControl(t *testing.T) {
 	g.leaves(held)
 	c.ends(id, "cancelled")
 
-	waiting := c.spawn(c.program, "submit", "--wait", "--key", "mine", "--function", "ask", "--batch-records", "1", c.lines("mine", 9))
+	waiting := c.spawn(c.program, "submit", "--wait", "--key", "mine", "--function", "ask", "--batch", "1", c.lines("mine", 9))
 	held = g.next()
 	waiting.kill()
-	id = c.begin("--key", "mine", "--function", "ask", "--batch-records", "1", "mine.txt")
+	id = c.begin("--key", "mine", "--function", "ask", "--batch", "1", "mine.txt")
 	c.done(outcome{status: c.run("pause", id).status}, "")
 	g.opens()
 	held.pass()
@@ -121,7 +121,7 @@ func TestJobsUnderControl(t *testing.T) {
 func TestGossipKeysRotate(t *testing.T) {
 	c := secured(t)
 	old := strings.TrimSpace(c.read("pki/gossip.key"))
-	if got := c.run("certs", "other"); got.status != 0 {
+	if got := c.run("admin", "certs", "other"); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
 	fresh := strings.TrimSpace(c.read("other/gossip.key"))

@@ -60,7 +60,7 @@ func TestNoQueryTakesAWorkerAway(t *testing.T) {
 		c.attached(name)
 	}
 	nested, deep := c.begin("--sql", nestedCase, "k.csv"), c.begin("--sql", deepJSON, "k.csv")
-	beside := c.submit("--retries", "0", "--batches", "50", "--sql", "SELECT sum(k) AS s FROM input", "k.csv")
+	beside := c.submit("--retries", "0", "--batch", "1/50", "--sql", "SELECT sum(k) AS s FROM input", "k.csv")
 	if beside.status != 0 || beside.stdout != "s\n19900\n" {
 		t.Errorf("the job beside them: %+v\n%s", beside, c.logs())
 	}

@@ -43,7 +43,7 @@ func TestFullOutputFolder(t *testing.T) {
 		"one file":  {"--shell", "--command", muchText, "--single"},
 		"JSON":      {"--shell", "--command", muchText, "--command-output", "csv", "--columns", "y VARCHAR", "--output-format", "json"},
 		"Parquet":   {"--sql", "SELECT r, hash(r) AS h FROM input, range(1000000) t(r)", "--output-format", "parquet"},
-		"many":      {"--sql", "SELECT r FROM input, range(1000000) t(r)", "--output-format", "csv", "--batches", "3"},
+		"many":      {"--sql", "SELECT r FROM input, range(1000000) t(r)", "--output-format", "csv", "--batch", "1/3"},
 		"the mark":  {"--command", "head -c 2097152"},
 		"overwrite": {"--shell", "--command", muchText, "--overwrite"},
 	} {
@@ -108,7 +108,7 @@ func TestFullStore(t *testing.T) {
 	var done []string
 	for {
 		id := c.begin(much...)
-		c.run("watch", id)
+		c.run("get", "--watch", id)
 		if j := c.job(id); jobspec.ShortName(j.GetState()) != "done" {
 			if j.Failure == nil || !strings.Contains(j.Failure.Message, "no space") && !strings.Contains(j.Failure.Message, "no room") {
 				t.Fatalf("it is %+v", j)

@@ -114,7 +114,7 @@ func TestExampleBillionRows(t *testing.T) {
 			}
 			want := strings.TrimRight(w.read("measurements.out"), "\n") + "\n"
 			w.done(w.run("run", "-q", job), want)
-			w.done(w.run("run", "-q", "--batch-bytes", "2KiB", job), want)
+			w.done(w.run("run", "-q", "--batch", "2KiB", job), want)
 		})
 	}
 }

@@ -144,7 +144,7 @@ func TestRetryContinuesAStreamOnACluster(t *testing.T) {
 	s.eventually("the later job has expired", func() bool { return strings.Contains(s.run("get", later).stderr, "not kept") })
 
 	s.add()
-	s.done(s.run("retry", id, "--max-bad", "1"), id+" continues: millrace watch "+id+"\n")
+	s.done(s.run("retry", id, "--max-bad", "1"), id+" continues: millrace get --watch "+id+"\n")
 	s.catchesUp()
 	for _, command := range [][]string{{"get", id}, {"logs", id}, {"dead", "list", id}} {
 		s.eventually(command[0]+" has the bad record", func() bool { return strings.Contains(s.run(command...).stdout, `"oops"`) })

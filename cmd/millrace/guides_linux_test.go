@@ -79,7 +79,7 @@ func (s guideStep) matches(got outcome) bool {
 // check runs the step, and returns an error if its outcome differs from the guide. It repeats
 // a command that lists processes, because these may still be starting.
 func (s guideStep) check(run func() outcome) error {
-	lists := regexp.MustCompile(`^millrace (workers|coordinators)\b`).MatchString(s.command)
+	lists := regexp.MustCompile(`^millrace (workers|admin coordinators)($| [^a-z])`).MatchString(s.command)
 	deadline := time.Now().Add(patience)
 	for tick := time.Tick(50 * time.Millisecond); ; <-tick {
 		got := run()

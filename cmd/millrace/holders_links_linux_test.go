@@ -33,8 +33,8 @@ func (s *linkSite) sorts(command ...string) (log string, received, sent map[stri
 		in, out := s.hosts.Bytes(host)
 		received[host], sent[host] = in-received[host], out-sent[host]
 	}
-	got, _ := s.succeeds("run", "--batches", "1", fmt.Sprintf(sumRows, ""), "/srv/out")
-	want, _ := s.succeeds("run", "--batches", "1", fmt.Sprintf(sumRows, "ORDER BY v"), "/srv/in")
+	got, _ := s.succeeds("run", "--batch", "1/1", fmt.Sprintf(sumRows, ""), "/srv/out")
+	want, _ := s.succeeds("run", "--batch", "1/1", fmt.Sprintf(sumRows, "ORDER BY v"), "/srv/in")
 	if got != want {
 		s.Errorf("got %q, want %q\n%s", got, want, log)
 	}

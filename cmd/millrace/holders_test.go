@@ -47,7 +47,7 @@ type heldSort struct {
 
 func startHeldSort(t *testing.T, workerFlags map[string][]string, flags ...string) *heldSort {
 	w := parallel(t, nil)
-	w.want(outcome{status: w.run("certs", "pki").status}, 0, "")
+	w.want(outcome{status: w.run("admin", "certs", "pki").status}, 0, "")
 	s := &heldSort{cluster: w.newCluster(0, certificate("coordinator")...), goOn: make(chan struct{})}
 	s.hideStore()
 	w.env = append(w.env, "MILLRACE_TLS_CA="+w.path("pki/ca.crt"), "MILLRACE_TLS_CERT="+w.path("pki/operator.crt"), "MILLRACE_TLS_KEY="+w.path("pki/operator.key"))
@@ -57,7 +57,7 @@ func startHeldSort(t *testing.T, workerFlags map[string][]string, flags ...strin
 		s.startProgram(millrace, name, slices.Concat(certificate("worker"), []string{"--data-root", web.URL, "--data-root", w.dir}, workerFlags[name])...).sick = true
 		s.attached(name)
 	}
-	args := append([]string{"--batch-files", "1", "--partitions", "6", "FROM input ORDER BY v"}, flags...)
+	args := append([]string{"--batch", "1files", "--partitions", "6", "FROM input ORDER BY v"}, flags...)
 	for file := range sortedFiles {
 		args = append(args, fmt.Sprintf("%s/%02d.csv", web.URL, file))
 	}
@@ -161,7 +161,7 @@ func TestHoldersSurvive(t *testing.T) {
 			}
 		}},
 		"drained": {false, func(s *heldSort) {
-			s.run("drain", s.holder)
+			s.run("workers", "drain", s.holder)
 			s.eventually("its outputs are in the store", func() bool { return len(s.held(s.holder)) == 0 })
 		}},
 		"new leader": {false, func(s *heldSort) {

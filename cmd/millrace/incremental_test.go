@@ -116,7 +116,7 @@ func TestIncrementalRuns(t *testing.T) {
 	w.done(run("cat"), "", "nothing new in 3 files")
 	w.holds("out", "aa b c")
 	w.keepsNoJob()
-	if got := w.run("store", "check", "state"); got.status != 0 {
+	if got := w.run("admin", "store", "check", "state"); got.status != 0 {
 		t.Errorf("%+v", got)
 	}
 }
@@ -195,7 +195,7 @@ func TestIncrementalRunIsContinuedAndRunsAlone(t *testing.T) {
 	const script = `read x; echo $x >>calls
 		if [ $x = b ] && rm broken; then "$SELF" run --incremental --store state --command cat in -o out/ 2>second; exit 1; fi; echo $x`
 	w.env = []string{"SELF=" + millrace}
-	args := incrementally("--slots", "1", "--retries", "0", "--batch-records", "1", "--shell", "--command", script, "in", "-o", "out/")
+	args := incrementally("--slots", "1", "--retries", "0", "--batch", "1", "--shell", "--command", script, "in", "-o", "out/")
 	w.fails(w.run(args...), "millrace retry")
 	w.write("in/c.txt", "c\n")
 	w.done(w.run(args...), "", "continuing job")

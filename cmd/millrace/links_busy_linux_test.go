@@ -55,7 +55,7 @@ func TestPoolBusyLinkIsAlive(t *testing.T) {
 		}
 	}
 	// These outputs are inline, so they travel in the session, in front of the heartbeats.
-	_, log := s.succeeds(append([]string{"submit", "--wait", "--batch-records", "1", "-o", "result.txt", "--shell", "--command", "head -c {} /dev/urandom | base64", ":::"},
+	_, log := s.succeeds(append([]string{"submit", "--wait", "--batch", "1", "-o", "result.txt", "--shell", "--command", "head -c {} /dev/urandom | base64", ":::"},
 		strings.Fields(strings.Repeat("45000 ", 30))...)...)
 	s.noWorkerDied(up, log)
 }
@@ -78,7 +78,7 @@ func TestPoolEightBusyLinksSort(t *testing.T) {
 	s := newLinkSite(t, 8, "10mbit")
 	const rows = 480_000
 	s.share("rows.csv", hashRows(rows, unquoted))
-	s.succeeds("run", "FROM input", "/srv/rows.csv", "--batches", "16", "--output-format", "parquet", "-o", "/srv/rows/")
+	s.succeeds("run", "FROM input", "/srv/rows.csv", "--batch", "1/16", "--output-format", "parquet", "-o", "/srv/rows/")
 	up := s.up()
 	var log string
 	received, sent := s.traffic("head", func() {

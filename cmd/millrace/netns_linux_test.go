@@ -134,13 +134,13 @@ func (s *spread) holds(name string) int {
 func TestBadNetwork(t *testing.T) {
 	s := near(t, "w1", "w2")
 	s.opens()
-	quiet := s.begin("--function", "ask", "--batch-records", "5", "-o", s.path("quiet"), s.lines("line", 60))
+	quiet := s.begin("--function", "ask", "--batch", "5", "-o", s.path("quiet"), s.lines("line", 60))
 	s.ends(quiet, "done")
 	for _, host := range []string{"c", "w1", "w2"} {
 		s.net.spoil(host, from, fault{loss: 0.2, delay: 100 * time.Millisecond})
 	}
 	began := time.Now()
-	bad := s.begin("--function", "ask", "--batch-records", "5", "-o", s.path("bad"), s.path("line.txt"))
+	bad := s.begin("--function", "ask", "--batch", "5", "-o", s.path("bad"), s.path("line.txt"))
 	s.ends(bad, "done")
 	t.Logf("took %v", time.Since(began))
 	if a, b := s.written("quiet"), s.written("bad"); len(a) != 12 || !slices.Equal(a, b) {
@@ -155,7 +155,7 @@ func TestBadNetwork(t *testing.T) {
 func TestWorkersApart(t *testing.T) {
 	s := near(t, "w1", "w2", "w3")
 	s.net.part("w1", "w2")
-	id := s.begin("--function", "ask", "--batch-records", "1", "-o", s.path("out"), "--single", s.lines("line", 12))
+	id := s.begin("--function", "ask", "--batch", "1", "-o", s.path("out"), "--single", s.lines("line", 12))
 	held := map[string]*question{}
 	for len(held) < 3 { // until each worker has a batch
 		q := s.next()

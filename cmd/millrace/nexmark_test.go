@@ -90,7 +90,7 @@ func compareStreamQueries(t *testing.T, path string) {
 				}
 			}
 			if check("--follow"); plain != "" {
-				check("--batch-bytes", "50KB")
+				check("--batch", "50KB")
 			}
 		})
 	}

@@ -93,7 +93,7 @@ func TestObjectsOnACluster(t *testing.T) {
 	w.fails(w.run("replay", id, "letter", "1"), "s3://lake/in/b.csv", "bad")
 
 	w.write("check.sh", `read line; [ "$line" != bad ] && echo "$line"`)
-	id = c.begin("--max-bad", "1", "--retries", "0", "--batch-records", "1", "--command", "sh "+strconv.Quote(w.path("check.sh")), "s3://lake/in/a.txt")
+	id = c.begin("--max-bad", "1", "--retries", "0", "--batch", "1", "--command", "sh "+strconv.Quote(w.path("check.sh")), "s3://lake/in/a.txt")
 	c.ends(id, "partial")
 	w.write("check.sh", "cat")
 	w.done(w.run("replay", id, "letter", "1"), "bad\n")
@@ -155,7 +155,7 @@ func TestObjectIsNotFetchedForEachCall(t *testing.T) {
 	w, s3 := withS3(t)
 	content := gzipOf(strings.Repeat(strings.Repeat("x", 9999)+"\n", 20))
 	s3.put("a.txt.gz", content)
-	w.done(w.run("run", "-q", "--slots", "1", "--each-line", "--batch-records", "1", "--command", "true {#}", "s3://lake/a.txt.gz"), "")
+	w.done(w.run("run", "-q", "--slots", "1", "--each-line", "--batch", "1", "--command", "true {#}", "s3://lake/a.txt.gz"), "")
 	if _, bytes := s3.counts(""); bytes > 4*len(content) {
 		t.Errorf("20 batches have fetched %d bytes of %d", bytes, len(content))
 	}

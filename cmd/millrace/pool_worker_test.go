@@ -20,7 +20,7 @@ const nowhere = "127.0.0.1:1"
 // withKeys makes the folder pki, which coordinators and clients then use. The world's program has the function ask.
 func withKeys(t *testing.T) *world {
 	w := parallel(t, nil)
-	if got := w.run("certs", "pki"); got.status != 0 {
+	if got := w.run("admin", "certs", "pki"); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
 	w.program, w.env = functions, append(w.env, "MILLRACE_PKI=pki", "MILLRACE_SHARE_STORE=true")

@@ -156,7 +156,7 @@ func tableModes(s *schema) {
 	s.done(s.load("t", "FROM input", "*.csv", "--store", "store", "--incremental", "--overwrite"), "", "wrote 4 rows")
 	s.is("TABLE t ORDER BY n", "a|1 b|2 a|3 a|4")
 	s.done(s.load("keyed&key=k", "-q", "FROM input", "a.csv"), "")
-	s.done(s.load("keyed&key=k", "-q", "FROM input", "*.csv", "--batch-files", "1"), "")
+	s.done(s.load("keyed&key=k", "-q", "FROM input", "*.csv", "--batch", "1files"), "")
 	s.is("TABLE keyed ORDER BY k", "a|4 b|2")
 }
 
@@ -188,7 +188,7 @@ func tableTypes(s *schema) {
 func tableRestart(s *schema) {
 	const query = "FROM input WHERE id = 2"
 	s.write("z.csv", "id,zip\n"+strings.Repeat("1,12345\n", 900_000)+"2,01234\n"+strings.Repeat("1,12345\n", 50_000))
-	s.done(s.load("z", query, "z.csv", "--batches", "4", "--slots", "1"), "", "started again")
+	s.done(s.load("z", query, "z.csv", "--batch", "1/4", "--slots", "1"), "", "started again")
 	s.is("SELECT zip, pg_typeof(zip) FROM z", "01234|text")
 	s.query("CREATE TABLE n (id int, zip bigint)")
 	s.fails(s.load("n", query, "z.csv", "--keep", "0"), `would change "01234" to "1234"`)
@@ -205,7 +205,7 @@ func tableFaults(s *schema) {
 		"SELECT k AS kk FROM input": `has no column "kk"`,
 		"SELECT if(n = 4, error('late'), n) AS n FROM input": "late",
 	} {
-		s.fails(s.load("t", query, "*.csv", "--overwrite", "--batch-files", "1", "--keep", "0"), said)
+		s.fails(s.load("t", query, "*.csv", "--overwrite", "--batch", "1files", "--keep", "0"), said)
 	}
 	s.fails(s.load("t&key=n", "FROM input", "a.csv"), "CREATE UNIQUE INDEX")
 	s.is("TABLE t", "1|old|")
@@ -232,7 +232,7 @@ func tableKills(s *schema) {
 		s.query("DELETE FROM t; INSERT INTO t VALUES ('old', 0)")
 		started := make(chan *os.Process, 1)
 		proxy := s.tripwire(func() { _ = (<-started).Kill() }, step.texts...)
-		args := []string{"run", "--store", "store", "--key", fmt.Sprintf("%q", step.texts), "FROM input", "*.csv", "--batch-files", "1", "--append", "-o", s.url(proxy, "t")}
+		args := []string{"run", "--store", "store", "--key", fmt.Sprintf("%q", step.texts), "FROM input", "*.csv", "--batch", "1files", "--append", "-o", s.url(proxy, "t")}
 		cmd := s.command(args...)
 		if err := cmd.Start(); err != nil {
 			s.Fatal(err)
@@ -277,7 +277,7 @@ func (w *world) refusesRewrite(sink, reason string) {
 	w.write("xy.txt", "x\ny\n")
 	w.write("rewrite.yaml", "source: {files: [xy.txt], format: lines}\nsink: "+sink+
 		"\nstages: [{command: \"awk '/y/ { exit 3 } 1'\"}, {sql: SELECT max(line) AS k FROM input}]\n")
-	args := []string{"run", "rewrite.yaml", "--store", w.TempDir(), "--key=k", "--batches=1", "--retries", "0", "--max-bad", "1"}
+	args := []string{"run", "rewrite.yaml", "--store", w.TempDir(), "--key=k", "--batch=1/1", "--retries", "0", "--max-bad", "1"}
 	w.fails(w.run(args...), "wrote 1 row")
 	w.fails(w.run(args...), reason)
 }
@@ -295,7 +295,7 @@ func tableRetries(s *schema) {
 				s.run("retry", "--store", table)
 				continue
 			}
-			s.load(table, append(flags, "xy.txt", "--store", table, "--batches=1", "--retries", "0", "--max-bad", "1", "--columns", "line VARCHAR",
+			s.load(table, append(flags, "xy.txt", "--store", table, "--batch=1/1", "--retries", "0", "--max-bad", "1", "--columns", "line VARCHAR",
 				"--command", `awk '$0 == ENVIRON["BAD"] { exit 3 } 1'`)...)
 		}
 		s.is("TABLE "+table, "x y")

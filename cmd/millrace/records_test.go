@@ -108,7 +108,7 @@ func TestCommandsGetBytes(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": text, "b.csv": text})
 	w.done(w.run("run", "-q", "--command", "cat", "a.txt"), text)
 	w.done(w.run("run", "-q", "--format", "lines", "--command", "cat", "b.csv"), text)
-	w.done(w.run("run", "-q", "--batches", "3", "--command", "cat", "a.txt"), text)
+	w.done(w.run("run", "-q", "--batch", "1/3", "--command", "cat", "a.txt"), text)
 }
 
 // Go functions with struct records find the same bad records as SQL.
@@ -123,7 +123,7 @@ func TestBadRecordsOfFunctions(t *testing.T) {
 			}
 			return w.run(append([]string{"run", "--function", "double", "--output-format", "csv", file}, more...)...)
 		}
-		w.fails(run("--batches", "1"), "a bad record in "+w.path(file), place, "--max-bad") // an earlier batch might be printed
+		w.fails(run("--batch", "1/1"), "a bad record in "+w.path(file), place, "--max-bad") // an earlier batch might be printed
 		w.want(run("--max-bad", "1"), 1, "k,v\nx,2\nz,6\n", "1 bad record was set aside", place)
 	}
 }
@@ -154,7 +154,7 @@ func TestRecordsLongerThanTheirSplit(t *testing.T) {
 		t.Run(file, func(t *testing.T) {
 			w := parallel(t, map[string]string{file: c.text})
 			query := fmt.Sprintf("SELECT count(*) AS n, sum(length(%s)) AS l FROM input", c.column)
-			w.done(w.run("run", "-q", "--batch-bytes", "64KiB", "--sql", query, file), fmt.Sprintf("n,l\n8,%d\n", c.length))
+			w.done(w.run("run", "-q", "--batch", "64KiB", "--sql", query, file), fmt.Sprintf("n,l\n8,%d\n", c.length))
 			w.fails(w.run("run", "--max-record", "64KiB", "--sql", query, file), file, "longer than 65536 bytes")
 		})
 	}
@@ -163,7 +163,7 @@ func TestRecordsLongerThanTheirSplit(t *testing.T) {
 func TestALineThatNeverEnds(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": strings.Repeat("x", 20<<20)})
 	w.done(w.run("run", "-q", "--command", "wc -c", "a.txt"), "20971520\n")
-	w.done(w.run("run", "-q", "--batches", "3", "--command", "wc -c", "a.txt"), "20971520\n0\n0\n")
+	w.done(w.run("run", "-q", "--batch", "1/3", "--command", "wc -c", "a.txt"), "20971520\n0\n0\n")
 	w.program = functions
 	w.fails(w.run("run", "--function", "silent", "a.txt"), "a.txt", "longer than 16777216 bytes")
 }

@@ -56,7 +56,7 @@ func TestImpossibleNeedsAreRefused(t *testing.T) {
 func TestRunFillsItsGPUs(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": strings.Repeat("a\n", 6)})
 	w.env = append(w.env, "CUDA_VISIBLE_DEVICES=3,5,GPU-7", "GOMAXPROCS=2")
-	w.done(w.run("run", "-q", "--gpus", "0.5", "--batch-records", "1", "a.txt", "--shell", "--command",
+	w.done(w.run("run", "-q", "--gpus", "0.5", "--batch", "1", "a.txt", "--shell", "--command",
 		`echo $CUDA_VISIBLE_DEVICES >>seen; until [ $(wc -l <seen) -ge 6 ]; do sleep 0.01; done`), "")
 	if got := fmt.Sprint(slices.Sorted(strings.FieldsSeq(w.read("seen")))); got != "[3 3 5 5 GPU-7 GPU-7]" {
 		t.Errorf("the processes had the GPUs %s", got)

@@ -78,7 +78,7 @@ func TestRunSSHIsLikePlainRun(t *testing.T) {
 		"paths": `run --command 'awk -f count.awk {}' in`,
 		"surroundings": `cp upper.sh 'in/up per'; ln -s in/sub out; cd out; export TZ=Asia/Kathmandu
 			run --shell --command '"../up per"; date +%z' *.csv; cd ..`,
-		"pipe":    `seq 200000 | run --command ./upper.sh --batch-bytes 500KB - | cksum`,
+		"pipe":    `seq 200000 | run --command ./upper.sh --batch 500KB - | cksum`,
 		"names":   `mkdir out; echo old >out/old; run --command ./upper.sh in -o out --overwrite --output-name '{dir}/{stem}.txt'; grep -r . out | sort`,
 		"chain":   `run --command 'echo {}' -j 6 --rate 1000/s --command 'echo got {}' --each-line --timeout 1h ::: 1 2 3 4 5 6`,
 		"Go":      `run --function words --format lines in | sort`,

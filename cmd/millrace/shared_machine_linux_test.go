@@ -104,7 +104,7 @@ func (m sharedMachine) otherHasDefaultPorts() {
 	m.serve(m.other("exec millrace coordinator --insecure --store loot"))
 	const submit = "echo private >p.txt; millrace submit --upload --env KEY=top-secret --command cat p.txt"
 	m.fails(m.finish(m.owner(submit)), "127.0.0.1:7400 belongs to another user", "--server")
-	m.done(m.finish(m.owner("millrace coordinators | grep -c 'another user'")), "1\n")
+	m.done(m.finish(m.owner("millrace admin coordinators | grep -c 'another user'")), "1\n")
 	m.refuses(m.serve(m.owner("exec millrace worker")))
 
 	m.serve(m.owner("exec millrace up script true")).kill()

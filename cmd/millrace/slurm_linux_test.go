@@ -134,7 +134,7 @@ func (s *slurmSite) begun(n int) {
 func (s *slurmSite) ranOnce(id string, n int) {
 	s.Helper()
 	s.begun(n)
-	s.sh("millrace watch " + id)
+	s.sh("millrace get --watch " + id)
 	s.queueBecomes("")
 	if ran := strings.Fields(s.read("ran")); len(ran) != n {
 		s.Errorf("these batches ran: %v", ran)
@@ -206,7 +206,7 @@ func TestPoolSlurmFullCluster(t *testing.T) {
 	s.up(upForSteps)
 	id := s.submitSteps(4, "true")
 	s.shows("millrace workers 2>&1", "Resources")
-	s.shows("millrace explain "+id, "Resources")
+	s.shows("millrace get --explain "+id, "Resources")
 	s.sh(stranger + " -J $(squeue --me -h -o %j)x") // another user's job, with a name of the pool
 
 	s.sh("millrace cancel " + id)
@@ -224,7 +224,7 @@ func TestPoolSlurmBrokenWorker(t *testing.T) {
 	s.up(upForSteps + "--temp-dir /dev/null/broken")
 	observed := time.After(5 * time.Minute)
 	id := s.submitSteps(8, "true")
-	s.shows("millrace explain "+id, "/dev/null: not a directory")
+	s.shows("millrace get --explain "+id, "/dev/null: not a directory")
 	<-observed
 	n := s.submitted()
 	t.Logf("%d allocations in 5 minutes", n)
@@ -263,7 +263,7 @@ func TestPoolSlurmCancelledWorkers(t *testing.T) {
 		s.sh(fmt.Sprintf("sleep 0.%03d; scancel --me", rand.N(1000)))
 	}
 	s.begun(values)
-	s.done(s.try("millrace watch -q "+id+" >&2 && millrace result -q "+id), s.sh(fmt.Sprint("seq ", values))+"\n")
+	s.done(s.try("millrace get --watch -q "+id+" >&2 && millrace result -q "+id), s.sh(fmt.Sprint("seq ", values))+"\n")
 	runs := strings.Count(s.read("ran"), "\n")
 	t.Logf("%d runs in %d allocations", runs, s.submitted())
 	if log := s.members["up"].log.String(); runs == values || strings.Contains(log, "failed to start") {

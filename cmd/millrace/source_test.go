@@ -144,12 +144,12 @@ func TestRecordsOfSeveralLinesStayTogether(t *testing.T) {
 	const fasta = ">a\nAC\nGT\n>b\nX\n>c\nA\nC\nG\n"
 	w := parallel(t, map[string]string{"a.fa": fasta, "f.py": "def f(record): return str(record.count('\\n'))\n"})
 	run := func(args ...string) []string { return append([]string{"run", "-q", "--record-start", "^>"}, args...) }
-	w.done(w.run(run("--batch-records", "2", "--command", "wc -l", "a.fa")...), "5\n4\n")
-	w.done(w.run(run("--batches", "9", "--command", "cat", "a.fa")...), fasta)
-	w.done(w.run(run("--batches", "5", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
+	w.done(w.run(run("--batch", "2", "--command", "wc -l", "a.fa")...), "5\n4\n")
+	w.done(w.run(run("--batch", "1/9", "--command", "cat", "a.fa")...), fasta)
+	w.done(w.run(run("--batch", "1/5", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
 	w.done(w.run(run("--follow", "--dry-run", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
 	w.done(w.run(run("--python", "f.py:f", "a.fa")...), "line\n2\n1\n3\n")
-	w.done(w.run(run("--batches", "1", "--max-bad", "1", "--allow-bad", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
+	w.done(w.run(run("--batch", "1/1", "--max-bad", "1", "--allow-bad", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
 }
 
 // A file that has changed since planning is detected, and not read as if it were unchanged.
@@ -292,7 +292,7 @@ func TestTinyFiles(t *testing.T) {
 	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 1<<30 {
 		t.Errorf("%d bytes of memory", peak)
 	}
-	w.done(w.run("run", "-q", "--batch-files", "500", "--command", "grep -c x", "--output", "out", "tiny"), "")
+	w.done(w.run("run", "-q", "--batch", "500files", "--command", "grep -c x", "--output", "out", "tiny"), "")
 }
 
 // A large sparse file is processed without being held in memory.
@@ -313,7 +313,7 @@ func TestOneLargeFile(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	got := w.run("run", "--format", "lines", "--batch-bytes", "256MiB", "--stats", "stats.json", "--command", "wc -c", "large.bin")
+	got := w.run("run", "--format", "lines", "--batch", "256MiB", "--stats", "stats.json", "--command", "wc -c", "large.bin")
 	w.done(got, strings.Repeat("268435456\n", 4))
 	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)

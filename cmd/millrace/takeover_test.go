@@ -74,7 +74,7 @@ func (p *pair) returns(old *process) *process {
 // longJob starts a client that submits a job of many lines and waits for its result.
 func (c *cluster) longJob(name string) *process {
 	c.Helper()
-	return c.spawn(c.program, "submit", "--wait", "-q", "--function", "ask", "--batch-records", "1", "--speculate=false", c.long(name))
+	return c.spawn(c.program, "submit", "--wait", "-q", "--function", "ask", "--batch", "1", "--speculate=false", c.long(name))
 }
 
 // long writes a file of many lines.

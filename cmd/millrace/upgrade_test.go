@@ -34,7 +34,7 @@ func TestUpgrade(t *testing.T) {
 		fmt.Fprintf(&text, "%d\n", i)
 	}
 	c.write("in.txt", text.String())
-	job := []string{"submit", "--key", "nightly", "--batch-records", "1", "--command", "sh -c 'cat; sleep 0.2'", "in.txt"}
+	job := []string{"submit", "--key", "nightly", "--batch", "1", "--command", "sh -c 'cat; sleep 0.2'", "in.txt"}
 	begin := w.command(job...)
 	begin.Path = before
 	got := c.finish(begin)
@@ -57,7 +57,7 @@ func TestUpgrade(t *testing.T) {
 		worker := c.members[name]
 		c.start("new-" + name)
 		c.attached("new-" + name)
-		if got := c.run("drain", name); got.status != 0 {
+		if got := c.run("workers", "drain", name); got.status != 0 {
 			t.Fatalf("drain: %+v", got)
 		}
 		c.exits(worker, 0)

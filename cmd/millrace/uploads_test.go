@@ -41,7 +41,7 @@ func (w *world) laptopJobs() [][]string {
 	if err := os.Chmod(w.path("laptop/clean.sh"), 0o755); err != nil {
 		w.Fatal(err)
 	}
-	made := w.finish(w.onLaptop("run", "-q", "--sql", "SELECT * FROM input", "--output", "parquet", "--output-format", "parquet", "--batches", "2", "data"))
+	made := w.finish(w.onLaptop("run", "-q", "--sql", "SELECT * FROM input", "--output", "parquet", "--output-format", "parquet", "--batch", "1/2", "data"))
 	w.done(made, "")
 	if out, err := exec.Command("gzip", "-k", w.path("laptop/data/country=DE/two.csv")).CombinedOutput(); err != nil {
 		w.Fatalf("%v: %s", err, out)
@@ -54,7 +54,7 @@ func (w *world) laptopJobs() [][]string {
 		{"--sql", "SELECT sum(n), count(more) FROM input", "documents"},
 		{"--command", "./clean.sh ./lib.sh", "data/country=AT/one.csv"},
 		{"--shell", "--command", "sh ./clean.sh ./lib.sh | sort", "data/country=AT/one.csv"},
-		{"--batch-records", "1", "--command", "cat", "--csv-header=false", "data/country=AT/one.csv"},
+		{"--batch", "1", "--command", "cat", "--csv-header=false", "data/country=AT/one.csv"},
 		{"job.yaml"},
 	}
 	if _, err := exec.LookPath("python3"); err == nil {
@@ -113,14 +113,14 @@ func TestUploadedProgramsAreNotAllowedByName(t *testing.T) {
 	c.done(c.finish(c.onLaptop("submit", "--upload", "--wait", "-q", "--command", "sh -c 'wc -l'", "data/country=DE/two.csv")), "2\n")
 	got := c.finish(c.onLaptop("submit", "--upload", "-q", "--command", "sh ./clean.sh ./lib.sh", "data/country=DE/two.csv"))
 	id := strings.TrimSpace(got.stdout)
-	c.eventually("explain says what is missing", func() bool { return strings.Contains(c.run("explain", id).stdout, "--allow-command '*'") })
+	c.eventually("explain says what is missing", func() bool { return strings.Contains(c.run("get", "--explain", id).stdout, "--allow-command '*'") })
 }
 
 // Uploaded files survive a failover, and an unfinished upload continues with the new leader.
 func TestUploadsOutliveCoordinators(t *testing.T) {
 	p := newPair(t, 2)
 	p.long("line")
-	waiting := p.spawn(p.program, "submit", "--upload", "--wait", "-q", "--function", "ask", "--batch-records", "1", "line.txt")
+	waiting := p.spawn(p.program, "submit", "--upload", "--wait", "-q", "--function", "ask", "--batch", "1", "line.txt")
 	held := p.gate.next()
 	if err := os.Rename(p.path("line.txt"), p.path("gone.txt")); err != nil {
 		t.Fatal(err)

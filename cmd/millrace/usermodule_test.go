@@ -50,7 +50,7 @@ func TestUserModuleBuildsItsOwnWorkerAndClient(t *testing.T) {
 	w.done(w.run("run", "-q", "--function", "lengths", "words.txt"), counts)
 
 	// The user's worker joins a coordinator of the standard build.
-	if got := w.run("certs", "pki"); got.status != 0 {
+	if got := w.run("admin", "certs", "pki"); got.status != 0 {
 		t.Fatalf("certs: %+v", got)
 	}
 	c := w.newCluster(0, certificate("coordinator")...)

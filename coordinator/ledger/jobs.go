@@ -328,7 +328,7 @@ func (l *Ledger) jobDue(j *job) {
 		return
 	}
 	if k := j.findWork(func(k *work) bool { return k.tooManyInputs }); k != nil {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", plan.Label(k.job.Plan, k.stage), l.cfg.MaxOutputs)
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", plan.Label(k.job.Plan, k.stage), l.cfg.MaxOutputs)
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: reason})
 		return
 	}

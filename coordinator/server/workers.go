@@ -21,7 +21,7 @@ func (s *Server) restrictWorkers() (err error) {
 	s.leaseKeys, err = gossip.OpenKeys("lease", path, c.Logger)
 	if errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("a coordinator with TLS needs a key to seal leases, and %s does not exist: "+
-			"`millrace certs DIR` adds lease.key to the folder of your authority, or use `openssl rand -base64 32 >lease.key`; "+
+			"`millrace admin certs DIR` adds lease.key to the folder of your authority, or use `openssl rand -base64 32 >lease.key`; "+
 			"give the same file to every coordinator (--lease-key-file), and to no worker", path)
 	}
 	if err != nil {

@@ -42,8 +42,8 @@ func noError(t *testing.T, err error) {
 func TestTLSNeedsALeaseKey(t *testing.T) {
 	c := loopback()
 	c.TLS = certificates(t)(identity.Coordinator)
-	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "millrace certs") || !strings.Contains(err.Error(), "--lease-key-file") {
-		t.Errorf("got %v, want an error that names millrace certs and --lease-key-file", err)
+	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "millrace admin certs") || !strings.Contains(err.Error(), "--lease-key-file") {
+		t.Errorf("got %v, want an error that names millrace admin certs and --lease-key-file", err)
 	}
 }
 

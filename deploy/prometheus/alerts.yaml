@@ -105,7 +105,7 @@ groups:
         annotations:
           summary: A job waits, and no worker with a free slot fits
           description: >-
-            `millrace list` shows what runs, and `millrace explain ID` says why it waits: no
+            `millrace list` shows what runs, and `millrace get --explain ID` says why it waits: no
             worker has the label, the program or the files that it needs, or all that have them
             are cordoned. It goes on when one joins that fits.
 

@@ -3,7 +3,7 @@
 #
 #   keys=/var/lib/millrace/.local/state/millrace/up/kubernetes/keys
 #   pod() { kubectl exec millrace-0 -- "$@"; }
-#   pod millrace certs $keys --name prometheus --role monitor
+#   pod millrace admin certs $keys --name prometheus --role monitor
 #   kubectl create secret generic millrace-prometheus-tls --from-file=ca.crt=<(pod cat $keys/ca.crt) \
 #     --from-file=tls.crt=<(pod cat $keys/prometheus.crt) --from-file=tls.key=<(pod cat $keys/prometheus.key)
 apiVersion: monitoring.coreos.com/v1

@@ -36,7 +36,7 @@ func (w *world) startPrometheus(up *process) prometheusServer {
 	}
 	w.write("rules.yaml", regexp.MustCompile(`for: \d+[mh]`).ReplaceAllString(string(rules), "for: 2s"))
 	keys := up.clusterFolder().keys()
-	w.output(w.run("", "certs", keys, "--name", "prometheus", "--role", "monitor"))
+	w.output(w.run("", "admin", "certs", keys, "--name", "prometheus", "--role", "monitor"))
 	w.write("prometheus.yaml", fmt.Sprintf(`
 global: {scrape_interval: 1s, evaluation_interval: 1s}
 rule_files: [rules.yaml]

@@ -241,7 +241,7 @@ func TestClusterCallsEachRecordOnce(t *testing.T) {
 			c.worker("w1", "--sandbox", "off")
 			c.worker("w2", "--sandbox", "off")
 			id := c.submit("job.yaml", "--retries", "1", "--max-bad", "1%")
-			c.want(c.ask("watch", id), 1, "", "6 bad records were set aside")
+			c.want(c.ask("get", "--watch", id), 1, "", "6 bad records were set aside")
 			c.write("fixed", "")
 			c.output(c.ask("retry", id))
 			c.want(c.ask("result", id), 0, "line\n"+lines)

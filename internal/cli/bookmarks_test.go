@@ -55,7 +55,7 @@ func TestARetryFollowsARotatedFile(t *testing.T) {
 			c := newWorld(t, map[string]string{"s.sh": `grep -vx 2`, "in/a.log": "1\n2\n3\n"}).cluster()
 			c.worker("w")
 			c.env = c.client().Env
-			args := append(c.words(start+" --incremental --retries 0 --max-bad 1 --batch-records 1 in -o out/ --events events --command"), c.script("s.sh"))
+			args := append(c.words(start+" --incremental --retries 0 --max-bad 1 --batch 1 in -o out/ --events events --command"), c.script("s.sh"))
 			c.want(c.run("", args...), 1, "")
 			id := c.events("events").end().GetJob().GetId()
 			c.change("echo 4 >>in/a.log; mv in/a.log in/a.log.1; echo 5 >in/a.log")

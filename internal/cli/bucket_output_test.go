@@ -171,7 +171,7 @@ func TestBucketOutputSurvivesKillAtEachChange(t *testing.T) {
 			for at := step; ; at += step {
 				prefix := fmt.Sprintf("out%s%d/", mode, at)
 				w.bucket.PutAll(map[string]string{prefix + "_SUCCESS": "", prefix + "old": "old\n"})
-				args := []string{"run", "--key", prefix, "--command", "cat", "--batch-records", "1", "?.txt", "-o", w.bucket.URL(prefix), mode}
+				args := []string{"run", "--key", prefix, "--command", "cat", "--batch", "1", "?.txt", "-o", w.bucket.URL(prefix), mode}
 				killed := w.killAtChange(at, args)
 				if killed {
 					w.want(w.run("", args...), 0, "")
@@ -221,8 +221,8 @@ func TestBucketOutputOnACluster(t *testing.T) {
 		w.write("picky.sh", picky)
 		w.write("n.txt", numbers(2))
 		w.write("broken", "n0000\n")
-		id := c.submit("--command", w.script("picky.sh"), "--max-bad", "1", "--retries", "0", "--batches", "1", "n.txt", "-o", url("root"), "--append")
-		c.ask("watch", id)
+		id := c.submit("--command", w.script("picky.sh"), "--max-bad", "1", "--retries", "0", "--batch", "1/1", "n.txt", "-o", url("root"), "--append")
+		c.ask("get", "--watch", id)
 		w.wantLines("root/", "n0001")
 		w.write("broken", "none\n")
 		w.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+url("root")+"\n")

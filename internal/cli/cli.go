@@ -11,7 +11,7 @@
 //	130  interrupted (143 for SIGTERM); a second signal exits immediately
 //
 // If the reader of a result closes the pipe, as in `millrace run … | head`, the job is cancelled and
-// the status is 0. Interrupting `submit --wait` or `watch` leaves the job running. A worker finishes
+// the status is 0. Interrupting `submit --wait` or `get --watch` leaves the job running. A worker finishes
 // its running batches after the first signal, and stops at once after the second.
 package cli
 
@@ -25,23 +25,19 @@ import (
 	"os"
 	"os/signal"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
 	_ "time/tzdata" // many container images have no time zones
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/supervisor"
@@ -156,7 +152,7 @@ func (a *app) main(args []string, functions []worker.Function) int {
 
 // forParser rewrites the arguments that the parser of flags would misread.
 func forParser(root *cobra.Command, args []string) ([]string, error) {
-	args, err := jobflags.ProtectLists(root, jobflags.JoinShell(args))
+	args, err := jobflags.ProtectLists(root, jobflags.JoinOptionalValues(args))
 	return protectComments(args), err
 }
 
@@ -304,14 +300,6 @@ func (a *app) isStdoutError(err error) bool {
 	return ok && broken.Op == "write" && broken.Path == a.stdout.Name()
 }
 
-// The groups of commands in the help. They are listed in the order that a new user needs them.
-const (
-	groupLocal   = "local"
-	groupCluster = "cluster"
-	groupJobs    = "jobs"
-	groupOperate = "operate"
-)
-
 // root builds the command tree.
 func (a *app) root() *cobra.Command {
 	root := &cobra.Command{
@@ -330,7 +318,7 @@ retries failed batches, and returns the results in order.`,
   millrace worker --data-root /data --allow-command wc
   millrace submit --wait job.yaml
 
-  # See more examples and all job options
+  # See more examples, the flags of a job, and further help topics
   millrace run --help
 
 Exit statuses:
@@ -362,6 +350,9 @@ Exit statuses:
 	root.SetErr(a.stderr)
 	a.addRootFlags(root)
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		if args := cmd.Flags().Args(); cmd == root && len(args) > 0 && otherSpellings[args[0]] != "" {
+			return rootArgs(cmd, args) // the flag belongs to the command that the user means
+		}
 		return usage("%w%s%w", withFlagNote(err), suggestFlag(cmd, err), seeHelp{cmd})
 	})
 	version := root.Flags().BoolP("version", "v", false, "print the version")
@@ -381,112 +372,26 @@ Exit statuses:
 	return root
 }
 
-// habit is the answer to some flags of other tools.
-type habit struct {
-	typed  string // the flags' names, separated by spaces
-	ours   string // the habit applies to the commands that have this flag
-	advice string // empty if that flag is the equivalent
-}
+// The help lists commands in the order in which they are added.
+func init() { cobra.EnableCommandSorting = false }
 
-// flagsOfOtherTools lists the flags that users know from other tools. The first row that applies counts.
-var flagsOfOtherTools = []habit{
-	{"S sshlogin hosts", "ssh", ""},
-	{"sshloginfile slf hostfile", "ssh", `use --ssh "$(cat FILE)"`},
-	{"basefile bf", "upload-file", ""},
-	{"transfer transferfile tf cleanup", "ssh", "leave it out; --ssh sends the input files, and removes the copies"},
-	{"trc return", "ssh", "--ssh sends the input files, and returns standard output or {out}: name that with -o FOLDER --output-name '{stem}.out'"},
-	{"jobs workers n-workers replicas max-workers max-worker-count maximum maximum-jobs", "idle-exit", "--max N limits the workers, and --min N keeps some without a job"},
-	{"idle-timeout", "idle-exit", ""},
-	{"n namespace context dry-run", "image", "this command only prints manifests, so give that flag to kubectl apply"},
-	{"cores cpu cpus memory gpus", "resources", "use --resources, such as cpu=4,memory=8Gi,nvidia.com/gpu=1"},
-	{"jobs P max-procs", "concurrency", "use -j N (--concurrency)"},
-	{"j jobs", "slots", ""},
-	{"o output", "json", ""},
-	{"server", "join", ""},
-	{"csv json markdown", "output-format", ""}, // DuckDB writes these with one dash
-	{"0 null", "command", "name the files with a pattern such as '**/*.txt', or pipe into: xargs -0 millrace run --command PROGRAM :::"},
-	{"bar eta progress", "command", "leave it out; a terminal shows progress unless you add --quiet"},
-	{"joblog", ifChangedFlag, "leave it out; millrace list shows every run, and millrace dead list ID its failures"},
-	{"resume resume-failed retry-failed continue", ifChangedFlag, "use millrace retry, or --key NAME from the first run on; both run only the failed and unfinished work; for input that grows, use --incremental"},
-	{"version version-as-of timestamp timestamp-as-of as-of snapshot-id", "format", "for a table's older snapshot, name it as 'orders?version=3' or 'orders?timestamp=2026-12-01T07:00'"},
-	{"mode write-mode save-mode", "overwrite-partitions", "use --append, --overwrite or --overwrite-partitions"},
-	{"replace-where", "overwrite-partitions", ""},
-	{"merge-schema overwrite-schema schema-mode", "overwrite-partitions", "a job never changes a table's columns: add them with Spark, deltalake or pyiceberg, or write a new table"},
-	{"full-refresh", "incremental", "use --overwrite, which deletes the earlier output and reads all input again"},
-	{"checkpoint checkpoint-location", "incremental", "leave it out; --incremental and --follow keep a bookmark in the store"},
-	{"key", ifChangedFlag, "repeat the command that has this key, or give the job's ID from millrace list"},
-	{"halt", "command", "--max-bad 0 stops at the first failure, and --max-bad N allows N"},
-	{"colsep", "command", "use --each-line --format csv --csv-delimiter , --csv-header=false, with {1} and {2} for the columns"},
-	{"n max-args X m xargs", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch-records N for several"},
-	{"max-rows rows max-rows-per-file rows-per-file max-records-per-file chunk-size split lines", "batch-records", "use --batch-records N with -o FOLDER/, which writes one file for each N records of the input"},
-	{"batch-size", "command", "use --python-batches --size N for a Python function, or --batch-records N for a program"},
-	{"endpoint-url endpoint", "format", "set AWS_ENDPOINT_URL in the environment (on a cluster, in that of the workers)"},
-	{"profile region", "format", "for S3, set AWS_PROFILE or AWS_REGION in the environment (on a cluster, in that of the workers)"},
-	{"no-sign-request", "format", "leave it out; without credentials, requests are not signed"},
-	{"recursive", "format", "leave it out; a folder is read with its subfolders"},
-	{"dry-run", "explain", ""},
-}
-
-// withFlagNote gives the error for an unknown flag a note, whose value "flag" is the flag's name.
-func withFlagNote(err error) error {
-	unknown, ok := errors.AsType[*pflag.NotExistError](err)
-	if !ok {
-		return err
-	}
-	return &api.Error{Code: api.Invalid, Message: err.Error(), Note: note.UnknownFlag.New("reason", err.Error(), "flag", unknown.GetSpecifiedName())}
-}
-
-// suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err
-// is another kind of error, or if cmd has no similar flag.
-func suggestFlag(cmd *cobra.Command, err error) string {
-	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && invalid.GetFlag().Shorthand+invalid.GetValue() == "json" {
-		return "; with -json, did you mean --output-format?"
-	}
-	unknown, ok := errors.AsType[*pflag.NotExistError](err)
-	if !ok {
-		return ""
-	}
-	if cmd.Name() == retryName && isJobFlag(unknown.GetSpecifiedName()) {
-		return ": " + onlyLimitsChange
-	}
-	for _, typed := range []string{unknown.GetSpecifiedShortnames(), unknown.GetSpecifiedName()} {
-		for _, h := range flagsOfOtherTools {
-			if slices.Contains(strings.Fields(h.typed), typed) && cmd.Flags().Lookup(h.ours) != nil {
-				return ": " + cmp.Or(h.advice, "did you mean --"+h.ours+"?")
-			}
-		}
-	}
-	var names []string
-	cmd.Flags().VisitAll(func(f *pflag.Flag) { names = append(names, "--"+f.Name) })
-	if near := jobspec.DidYouMean("--"+unknown.GetSpecifiedName(), names, ""); near != "" {
-		return ": " + near
-	}
-	if !cmd.HasParent() {
-		return "; " + howToQuery
-	}
-	return ""
-}
-
-// howToQuery is advice for a user who calls millrace like DuckDB's command line.
-const howToQuery = "a query needs a command: millrace run QUERY, or millrace run FILE.sql"
-
+// addCommands adds the commands in the order in which a new user needs them.
 func (a *app) addCommands(root *cobra.Command) {
-	root.AddGroup(&cobra.Group{ID: groupLocal, Title: "Run a job on this machine:"},
-		&cobra.Group{ID: groupCluster, Title: "Set up a cluster:"},
-		&cobra.Group{ID: groupJobs, Title: "Submit jobs to a cluster, and manage the jobs there and on this machine:"},
-		&cobra.Group{ID: groupOperate, Title: "Operate a cluster:"})
-	add := func(group string, cmds ...*cobra.Command) {
+	add := func(title string, cmds ...*cobra.Command) {
+		root.AddGroup(&cobra.Group{ID: title, Title: title})
 		for _, cmd := range cmds {
-			cmd.GroupID = group
+			cmd.GroupID = title
 		}
 		root.AddCommand(cmds...)
 	}
-	add(groupLocal, a.runCommand(), a.describeCommand(), a.checkCommand(), a.schemaCommand())
-	add(groupCluster, a.upCommand(), a.coordinatorCommand(), a.workerCommand(), a.storeCommand(), a.certsCommand(), a.tokenCommand())
-	add(groupJobs, a.submitCommand(), a.updateCommand(), a.listCommand(), a.getCommand(), a.watchCommand(), a.explainCommand(),
-		a.resultCommand(), a.logsCommand(), a.reportCommand(), a.retryCommand(), a.finishCommand(), a.deadCommand(), a.replayCommand(), a.cancelCommand(), a.pauseCommand(), a.resumeCommand(), a.removeCommand())
-	add(groupOperate, a.workersCommand(), a.coordinatorsCommand(), a.topCommand(), a.webCommand(), a.drainCommand(), a.cordonCommand(), a.uncordonCommand(), a.banCommand(), a.unbanCommand())
-	add("", a.loginCommand(), a.logoutCommand(), a.configCommand(), a.versionCommand(), a.pickleCommand())
+	add("Run a job on this machine:", a.runCommand(), a.describeCommand(), a.checkCommand())
+	add("Manage jobs, on this machine or on a cluster:", a.listCommand(), a.getCommand(), a.retryCommand(), a.deadCommand(), a.logsCommand(),
+		a.resultCommand(), a.webCommand(), a.reportCommand(), a.replayCommand(), a.cancelCommand(), a.removeCommand())
+	add("Use a cluster:", a.upCommand(), a.submitCommand(), a.topCommand(), a.workersCommand(), a.pauseCommand(), a.resumeCommand(),
+		a.updateCommand(), a.loginCommand(), a.logoutCommand())
+	add("Operate a cluster:", a.coordinatorCommand(), a.workerCommand(), a.adminCommand())
+	root.AddCommand(a.configCommand(), a.versionCommand(), a.pickleCommand())
+	root.SetHelpCommand(helpCommand(root))
 }
 
 func (a *app) addRootFlags(root *cobra.Command) {
@@ -499,39 +404,6 @@ func (a *app) addRootFlags(root *cobra.Command) {
 	flags.StringVar(&a.configPath, "config", "", "read settings from this `file`")
 	complete(root, "log", logLevels...)
 	complete(root, "log-format", logFormats...)
-}
-
-// rootArgs rejects an unknown command in args[0], and suggests a command with a similar name. If
-// args[0] is a query or names a job file, the error suggests `millrace run` instead.
-func rootArgs(cmd *cobra.Command, args []string) error {
-	switch {
-	case len(args) == 0:
-		return nil
-	case args[0] == "down":
-		return usage(`unknown command "down": stop millrace up with Ctrl-C or kill, which also ends its workers; on Kubernetes, use kubectl delete`)
-	case jobflags.IsQuery(args[0]):
-		return usage(howToQuery)
-	case jobflags.IsSQL(args[0]), jobflags.IsJobFile(args[0]):
-		return usage("unknown command %q; to run this file: millrace run %s", args[0], args[0])
-	}
-	text := fmt.Sprintf("unknown command %q", args[0])
-	if near := similarCommands(cmd, args[0]); len(near) > 0 {
-		text += ": did you mean " + strings.Join(near, " or ") + "?"
-	}
-	return usage("%s%w", text, seeHelp{cmd})
-}
-
-// similarCommands returns the commands that the user may have meant by an unknown one. The typed word
-// may be the start of a command's name, a misspelling of it, or another tool's name for the command.
-func similarCommands(root *cobra.Command, typed string) (names []string) {
-	for _, cmd := range root.Commands() {
-		isTypo := jobspec.DidYouMean(typed, []string{cmd.Name()}, "") != ""
-		isSimilar := isTypo || strings.HasPrefix(cmd.Name(), typed) || slices.Contains(cmd.SuggestFor, typed)
-		if isSimilar && cmd.IsAvailableCommand() {
-			names = append(names, cmd.Name())
-		}
-	}
-	return names
 }
 
 // complete registers the values that a shell offers when the user presses Tab after the flag.

@@ -13,12 +13,12 @@ func (a *app) banCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "ban NAME", Short: "Lock a person, a worker or a token out of the cluster",
 		Long: `Lock a name out of the cluster. All coordinators close its connections and
-refuse its certificates and tokens, until millrace unban lifts the ban. The
-person's jobs keep running unless you add --cancel.
+refuse its certificates and tokens, until millrace admin unban lifts the ban.
+The person's jobs keep running unless you add --cancel.
 
 NAME is the name in a certificate, or the name of a token. Banning a token also
 bans every worker that joined with it. Only operators can ban.`,
-		Example: "  millrace ban anna --cancel\n  millrace ban rack7-3\n  millrace ban --list",
+		Example: "  millrace admin ban anna --cancel\n  millrace admin ban rack7-3\n  millrace admin ban --list",
 	}
 	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's live jobs")
 	listing := cmd.Flags().Bool("list", false, "print the banned names")
@@ -74,8 +74,8 @@ func (a *app) unbanCommand() *cobra.Command {
 		Use: "unban NAME", Short: "Lift a ban",
 		Long: `Lift a ban. The name's certificates work again until they expire, stolen copies
 too. After a theft, keep the ban and give the owner a token with another name.`,
-		Example: "  millrace unban anna",
-		Args:    exactlyOne("which name? millrace ban --list shows the banned names"),
+		Example: "  millrace admin unban anna",
+		Args:    exactlyOne("which name? millrace admin ban --list shows the banned names"),
 	}
 	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if err := conn.Unban(ctx, args[0]); err != nil {

@@ -23,7 +23,7 @@ func TestListAndCancelByUser(t *testing.T) {
 	if got := c.output(c.ask("list", "--user", "anna", "--live")); !strings.Contains(got, second) || strings.Count(got, "\n") != 1 {
 		t.Errorf("want only %s:\n%s", second, got)
 	}
-	if got := c.output(c.ask("ban", "--pki", "pki", "anna", "--cancel")); !strings.HasSuffix(got, "closed\n"+second+" cancelled") {
+	if got := c.output(c.ask("admin", "ban", "--pki", "pki", "anna", "--cancel")); !strings.HasSuffix(got, "closed\n"+second+" cancelled") {
 		t.Errorf("want only %s cancelled:\n%s", second, got)
 	}
 	c.want(c.ask("cancel", "--pki", "pki", "--user", "operator"), 0, others+" cancelled\n")
@@ -34,7 +34,7 @@ func TestListAndCancelByUser(t *testing.T) {
 func TestABanHoldsOnEveryCoordinator(t *testing.T) {
 	longtest.Skip(t)
 	w := newWorld(t, nil)
-	w.run("", "certs", "pki")
+	w.run("", "admin", "certs", "pki")
 	first := w.cluster("--pki", "pki", "--store", "store")
 	first.token("anna.token", "--role", "client", "--name", "anna")
 	second := w.cluster("--pki", "pki", "--store", "store", "--join", first.coordinator.facts["gossip"])
@@ -42,20 +42,20 @@ func TestABanHoldsOnEveryCoordinator(t *testing.T) {
 		first.token("anna.token", "--role", "client", "--name", "anna")
 	}
 	first.output(first.ask("login", "anna.token"))
-	w.want(first.ask("ban", "operator"), 1, "", "this call takes operator")
-	w.want(first.ask("token", "create", "--role", "operator", "--name", "eve"), 1, "", "this call takes operator")
-	w.want(first.ask("ban", "--pki", "pki", "operator"), 1, "", "would lock you out")
+	w.want(first.ask("admin", "ban", "operator"), 1, "", "this call takes operator")
+	w.want(first.ask("admin", "token", "create", "--role", "operator", "--name", "eve"), 1, "", "this call takes operator")
+	w.want(first.ask("admin", "ban", "--pki", "pki", "operator"), 1, "", "would lock you out")
 
-	first.output(first.ask("ban", "--pki", "pki", "anna"))
+	first.output(first.ask("admin", "ban", "--pki", "pki", "anna"))
 	for _, c := range []*cluster{first, second} {
 		w.want(c.ask("list"), 1, "", "banned")
 		w.want(c.ask("login", "anna.token"), 1, "", "banned")
 	}
 	first.coordinator.signal(syscall.SIGKILL)
 	first.coordinator.wait()
-	w.want(second.ask("ban", "--pki", "pki", "--list"), 0, "anna\n")
+	w.want(second.ask("admin", "ban", "--pki", "pki", "--list"), 0, "anna\n")
 	w.want(second.ask("list"), 1, "", "banned")
-	w.want(second.ask("unban", "--pki", "pki", "ben"), 1, "", "ben is not banned")
-	w.want(second.ask("unban", "--pki", "pki", "anna"), 0, "anna is no longer banned\n")
+	w.want(second.ask("admin", "unban", "--pki", "pki", "ben"), 1, "", "ben is not banned")
+	w.want(second.ask("admin", "unban", "--pki", "pki", "anna"), 0, "anna is no longer banned\n")
 	second.output(w.run("", "list"))
 }

@@ -66,9 +66,9 @@ their jobs. Servers are recognized by role, not by host name.
 
 You can also use an authority of your own: the name is the common name (CN), and
 roles are organizational units (OU) such as millrace:worker.`,
-		Example: `  millrace certs pki
-  millrace certs pki --name anna --role client --group data
-  millrace certs pki --name rack7-3 --role worker --valid 30d`,
+		Example: `  millrace admin certs pki
+  millrace admin certs pki --name anna --role client --group data
+  millrace admin certs pki --name rack7-3 --role worker --valid 30d`,
 		Args: exactlyOne("missing the folder for the keys"),
 	}
 	flags := cmd.Flags()
@@ -103,7 +103,7 @@ func (o *certsOptions) check() error {
 	return nil
 }
 
-// madeJSON is the output of `certs --json`: the key folder, and the files that were created in it.
+// madeJSON is the output of `admin certs --json`: the key folder, and the files that were created in it.
 type madeJSON struct {
 	Folder string   `json:"folder"`
 	Made   []string `json:"made"`
@@ -217,7 +217,7 @@ func (m *keyMaker) text() string {
 	return fmt.Sprintf("Created in %s: %s\n", m.folder, strings.Join(m.made, ", "))
 }
 
-// nextSteps returns instructions for using the files that `certs` created. The second argument is the
+// nextSteps returns instructions for using the files that `admin certs` created. The second argument is the
 // value of --name, and may be empty.
 func nextSteps(folder, name string) string {
 	if name != "" {
@@ -229,11 +229,11 @@ Start a coordinator:
   millrace coordinator --pki %[1]s
 
 Create a token for workers, and use it on their machines:
-  millrace token create --pki %[1]s --role worker
+  millrace admin token create --pki %[1]s --role worker
   millrace worker --token TOKEN
 
 Create a token for each person:
-  millrace token create --pki %[1]s --role client --name NAME
+  millrace admin token create --pki %[1]s --role client --name NAME
   millrace login TOKEN
 
 Copy %[1]s only to coordinators: its keys give full control of the cluster.

@@ -8,14 +8,14 @@ import (
 
 func TestRolesByCertificate(t *testing.T) {
 	w := newWorld(t, books)
-	if got := w.run("", "certs", "pki"); got.status != 0 || !strings.Contains(got.stdout, "--pki pki") {
+	if got := w.run("", "admin", "certs", "pki"); got.status != 0 || !strings.Contains(got.stdout, "--pki pki") {
 		t.Fatalf("%+v", got)
 	}
-	if got := w.run("", "certs", "pki"); !strings.Contains(got.stdout, "nothing was created") {
+	if got := w.run("", "admin", "certs", "pki"); !strings.Contains(got.stdout, "nothing was created") {
 		t.Errorf("%+v", got)
 	}
-	w.want(w.run("", "certs", "pki", "--name", "x"), 2, "", "--role")
-	w.want(w.run("", "certs", "pki", "--name", "x", "--role", "king"), 2, "", "king")
+	w.want(w.run("", "admin", "certs", "pki", "--name", "x"), 2, "", "--role")
+	w.want(w.run("", "admin", "certs", "pki", "--name", "x", "--role", "king"), 2, "", "king")
 	as := func(name string) []string {
 		return []string{"--tls-cert", "pki/" + name + ".crt", "--tls-key", "pki/" + name + ".key", "--tls-ca", "pki/ca.crt"}
 	}
@@ -34,12 +34,12 @@ func TestRolesByCertificate(t *testing.T) {
 		stderr string
 	}{
 		{[]string{"submit", "--command", "wc", "books"}, "worker", "client"},
-		{[]string{"cordon", "w1"}, "client", "operator"},
+		{[]string{"workers", "cordon", "w1"}, "client", "operator"},
 	} {
 		c.want(c.ask(append(test.args, as(test.as)...)...), 1, "", test.stderr)
 	}
 	c.want(c.ask("list"), 1, "") // without a certificate
-	if got := c.ask(append([]string{"cordon", "w1"}, as("operator")...)...); got.status != 0 {
+	if got := c.ask(append([]string{"workers", "cordon", "w1"}, as("operator")...)...); got.status != 0 {
 		t.Errorf("%+v", got)
 	}
 }

@@ -10,17 +10,37 @@ import (
 )
 
 func (a *app) checkCommand() *cobra.Command {
-	return &cobra.Command{
+	cmd := &cobra.Command{
 		Use: "check (job.yaml | query.sql | QUERY)…", Short: "Check job files and queries for errors",
 		Long: `Check job files and queries, and print each error with its line, its column and
 a suggested fix: wrong fields and values, the syntax of SQL, and missing Python
 files and functions. Nothing runs, and no data is read. To check the paths of
 the input and the names of its columns too, use millrace run --explain.`,
 		Example: `  millrace check job.yaml
-  millrace check --json *.yaml *.sql`,
-		Args: oneOrMore("which job files or queries?"),
-		RunE: func(_ *cobra.Command, args []string) error { return a.check(args) },
+  millrace check --json *.yaml *.sql
+
+  # Let an editor complete and check job files. Then start each one with:
+  # yaml-language-server: $schema=job.schema.json
+  millrace check --schema >job.schema.json`,
 	}
+	schema := cmd.Flags().Bool("schema", false, "print the JSON Schema (draft 2020-12) of job files")
+	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		switch {
+		case !*schema:
+			return oneOrMore("which job files or queries?")(cmd, args)
+		case len(args) > 0:
+			return usage("--schema prints the schema of all job files, and takes no argument; for the columns of a data file, use millrace describe")
+		}
+		return nil
+	}
+	cmd.RunE = func(_ *cobra.Command, args []string) error {
+		if *schema {
+			_, err := a.stdout.Write(jobspec.Schema())
+			return err
+		}
+		return a.check(args)
+	}
+	return cmd
 }
 
 // faultJSON is one error in a job file, as --json prints it.

@@ -45,11 +45,12 @@ func (a *app) scratchCommands() []*cobra.Command {
 	return allCommands(other.root())
 }
 
-// allCommands returns all subcommands of cmd, recursively. It omits the subcommands of `config`, such
-// as `config worker`, because they only duplicate the flags of other commands.
+// allCommands returns all subcommands of cmd, recursively and sorted by name. It omits the subcommands of
+// `config`, such as `config worker`, because they only duplicate the flags of other commands.
 func allCommands(cmd *cobra.Command) []*cobra.Command {
 	var all []*cobra.Command
-	for _, below := range cmd.Commands() {
+	byName := func(a, b *cobra.Command) int { return strings.Compare(a.Name(), b.Name()) }
+	for _, below := range slices.SortedFunc(slices.Values(cmd.Commands()), byName) {
 		all = append(all, below)
 		if below.Name() != configName {
 			all = append(all, allCommands(below)...)

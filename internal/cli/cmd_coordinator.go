@@ -40,7 +40,7 @@ prints its addresses, logs to standard error, and runs until you stop it.
 
 Clients use the listen address (millrace submit --server), and workers use the
 gossip address (millrace worker --join). To serve other machines, create keys
-with millrace certs and pass their folder to --pki.
+with millrace admin certs and pass their folder to --pki.
 
 Jobs and results are kept in the store. After a restart, jobs continue without
 repeating finished work. If coordinators share a store, one leads and the others
@@ -49,7 +49,7 @@ are standbys. Connect them with --join.`
 const coordinatorExample = `  # Serve this machine only
   millrace coordinator
 
-  # Serve other machines, with keys from millrace certs
+  # Serve other machines, with keys from millrace admin certs
   millrace coordinator --pki pki
 
   # Pick free ports and print them as JSON

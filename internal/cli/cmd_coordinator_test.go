@@ -64,7 +64,7 @@ func TestProcessesThatCantStart(t *testing.T) {
 func TestCoordinatorsAreDescribed(t *testing.T) {
 	c := newWorld(t, nil).cluster()
 	c.workers() // waits until it leads
-	got := c.ask("coordinators", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
+	got := c.ask("admin", "coordinators", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
 	if want := regexp.MustCompile(`(?m)^127\S+ +leader +1 +\d\S+ *\n127.0.0.1:1 +unknown +0 .*refused`); got.status != 0 || !want.MatchString(got.stdout) {
 		t.Errorf("%+v", got)
 	}
@@ -72,7 +72,7 @@ func TestCoordinatorsAreDescribed(t *testing.T) {
 		Address, Error string
 		State          struct{ Leads bool }
 	}
-	got = c.ask("coordinators", "--json", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
+	got = c.ask("admin", "coordinators", "--json", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
 	if json.Unmarshal([]byte(got.stdout), &list) != nil || len(list) != 2 || !list[0].State.Leads || list[1].Error == "" {
 		t.Errorf("%+v", got)
 	}

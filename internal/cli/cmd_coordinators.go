@@ -18,7 +18,7 @@ func (a *app) coordinatorsCommand() *cobra.Command {
   leader   serves jobs
   standby  doesn't lead; WHY says what it is waiting for
   unknown  did not answer; WHY has the error`,
-		Example: "  millrace coordinators --server a,b",
+		Example: "  millrace admin coordinators --server a,b",
 		Args:    cobra.NoArgs,
 	}
 	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {

@@ -13,7 +13,7 @@ func (a *app) cordonCommand() *cobra.Command {
 		`Stop giving new batches to workers until you uncordon them. Running batches
 finish, and their outputs stay readable. A cordon applies to the worker's name,
 so it survives a restart. A host's name selects the workers that it has now.`,
-		"  millrace cordon rack7-3\n  millrace cordon --label rack=7",
+		"  millrace workers cordon rack7-3\n  millrace workers cordon --label rack=7",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Cordon(ctx, selector)
 			return &pb.CordonWorkersResponse{Workers: workers}, err
@@ -23,7 +23,7 @@ so it survives a restart. A host's name selects the workers that it has now.`,
 
 func (a *app) uncordonCommand() *cobra.Command {
 	cmd, _ := a.selectorCommand("uncordon", "Give batches to cordoned workers again", "Give batches to cordoned workers again.",
-		"  millrace uncordon rack7-3",
+		"  millrace workers uncordon rack7-3",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Uncordon(ctx, selector)
 			return &pb.UncordonWorkersResponse{Workers: workers}, err

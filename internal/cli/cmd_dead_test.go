@@ -111,8 +111,8 @@ func TestDeadLetterCommands(t *testing.T) {
 		Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Delimiter: proto.String(";"), Quote: proto.String(`"`), Escape: proto.String(`"`), Header: proto.Bool(true)},
 		Columns: []*workpb.Column{{Name: "k;1"}, {Name: "v"}},
 	}, badLetters()...)
-	c.want(c.ask("watch", "-q", id), 1, "", "3 bad records were set aside; for details, run: millrace dead list "+id)
-	c.want(c.ask("watch", "-q", "--allow-bad", id), 0, "")
+	c.want(c.ask("get", "--watch", "-q", id), 1, "", "3 bad records were set aside; for details, run: millrace dead list "+id)
+	c.want(c.ask("get", "--watch", "-q", "--allow-bad", id), 0, "")
 	c.want(c.ask("dead", "list", id), 0, `RECORDS  FIRST  FILE    AT  WHY
       2      2  /a.csv   4  could not convert "lots"
       1      1  /a.csv  30  exit status 3: jq: error (at <stdin>:1)
@@ -189,7 +189,7 @@ func TestTruncatedRecordsAreNotExported(t *testing.T) {
 	long := letter(4, "the start", "too long")
 	long.RecordBytes = 2_000_009
 	c.fakeWorker().runJob(&workpb.Plan{}, long, letter(5, "whole", "bad"))
-	c.ask("watch", "-q", id)
+	c.ask("get", "--watch", "-q", id)
 	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (/a.csv at offset 4)")
 }
 
@@ -203,10 +203,10 @@ func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 	}).cluster()
 	c.worker("w1")
 	job := func(file string, more ...string) []string {
-		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--batches", "1", "--max-bad", "1%", "--command", c.script("no.sh"), file}, more...)
+		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--batch", "1/1", "--max-bad", "1%", "--command", c.script("no.sh"), file}, more...)
 	}
 	id := c.submit(job("a.csv")[1:]...)
-	c.want(c.ask("watch", id), 1, "", "1 bad record was set aside", "it is negative", "dead list "+id, "partly done in")
+	c.want(c.ask("get", "--watch", id), 1, "", "1 bad record was set aside", "it is negative", "dead list "+id, "partly done in")
 	if got := c.ask("dead", "list", id).stdout; !strings.Contains(got, "a.csv  2025") || !strings.Contains(got, "it is negative") {
 		t.Errorf("it lists %s", got)
 	}

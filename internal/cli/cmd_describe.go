@@ -44,7 +44,7 @@ func (a *app) describeCommand() *cobra.Command {
 	}
 	job, o := &newJob{flags: jobflags.AddInput(cmd)}, addResourceFlags(cmd)
 	addOutcomeFlags(cmd, &job.report)
-	groupFlags(cmd, runGroups)
+	groupFlags(cmd, allRunGroups())
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
 		if job.Job, err = job.flags.ParseInput(args); err != nil {
 			return &exitError{statusUsage, err}

@@ -90,10 +90,10 @@ func TestTheSummaryIsSplit(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "n,x,s\n1,0.5,a\n2,1.5,b\n3,2.5,a\n"})
 	input := describe.Input{Columns: []describe.Column{{Name: "n", Type: "BIGINT"}, {Name: "x", Type: "DOUBLE"}, {Name: "s", Type: "VARCHAR"}}}
-	if plan := w.run("", "run", "--explain", "--batches", "3", input.Query(), "a.csv"); !strings.Contains(plan.stdout, "partial aggregates") {
+	if plan := w.run("", "run", "--explain", "--batch", "1/3", input.Query(), "a.csv"); !strings.Contains(plan.stdout, "partial aggregates") {
 		t.Errorf("%+v", plan)
 	}
-	split := w.run("", "run", "--batches", "3", "--output-format", "json", input.Query(), "a.csv")
+	split := w.run("", "run", "--batch", "1/3", "--output-format", "json", input.Query(), "a.csv")
 	if err := input.AddSummary([]byte(split.stdout)); err != nil || input.Columns[0].Distinct != 3 || input.Columns[2].Distinct != 2 {
 		t.Errorf("%v: %+v", err, split)
 	}

@@ -20,7 +20,7 @@ command lists the selected workers. A host's name selects all its workers.
 
 With --coordinator, the leader stops instead. It refuses unless a standby has
 read its whole log from the same store.`,
-		"  millrace drain rack7-3 rack7-4\n  millrace drain --label rack=7 --within 5m\n  millrace drain --coordinator",
+		"  millrace workers drain rack7-3 rack7-4\n  millrace workers drain --label rack=7 --within 5m\n  millrace workers drain --coordinator",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Drain(ctx, selector, within)
 			return &pb.DrainWorkersResponse{Workers: workers}, err
@@ -48,7 +48,7 @@ read its whole log from the same store.`,
 	return cmd
 }
 
-// printHandover prints the result of `drain --coordinator`. The result names the coordinator that is
+// printHandover prints the result of `workers drain --coordinator`. The result names the coordinator that is
 // stopping, and a standby that can take over.
 func (a *app) printHandover(ends, next string) error {
 	if a.json {

@@ -18,7 +18,7 @@ run. The command needs no cluster, and uses your own access to the folder.`
 func (a *app) finishCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "finish FOLDER", Short: "Finish an interrupted commit to an output folder", Long: finishLong,
-		Example: "  millrace finish s3://lake/orders",
+		Example: "  millrace admin finish s3://lake/orders",
 		Args:    exactlyOne("which folder? Give the output folder of the interrupted job"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			jobs, err := sink.FinishCommits(cmd.Context(), args[0])

@@ -12,26 +12,63 @@ import (
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-func (a *app) getCommand() *cobra.Command {
-	cmd := &cobra.Command{
-		Use: "get ID", Short: "Show a job's status", SuggestFor: []string{"status", "show", "inspect"},
-		Long: `Show a job's state, its statistics, and why it is waiting or has failed. Batches
+const getLong = `Show a job's state, its statistics, and why it is waiting or has failed. Batches
 that ran again because their output was lost are counted separately.
+
+--watch shows the progress until the job ends, and then a summary. The exit
+status is 1 if the job failed, was cancelled or set records aside. Ctrl-C stops
+watching; the job keeps running.
+
+--explain shows the job's stages and queries, how its input is split into
+batches, and why it is waiting. To see a plan without running a job, use
+millrace run --explain or millrace submit --explain.
 
 --leases lists the running batches, oldest first, each with its worker, its
 input, and its elapsed, typical and remaining time.
 
-With --json, the job is printed as the protocol's Job message, and each running
-batch as one line. millrace explain --json has the reasons for waiting.`,
-		Example: "  millrace get k3x9a-7\n  millrace get --json k3x9a-7 | jq .stats.retries\n  millrace get --leases k3x9a-7",
-		Args:    exactlyOne(whichJob),
+With --json, the job is printed as the protocol's Job message. Each change of
+--watch and each running batch is then one line.`
+
+const getExample = `  millrace get k3x9a-7
+  millrace get --watch k3x9a-7
+  millrace get --json k3x9a-7 | jq .stats.retries
+  millrace get --explain --json k3x9a-7 | jq .waiting`
+
+func (a *app) getCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "get ID", Short: "Show a job's status, its progress or its plan", SuggestFor: []string{"status", "show", "inspect"},
+		Long: getLong, Example: getExample,
 	}
-	leases := cmd.Flags().Bool("leases", false, "list the running batches")
+	flags := cmd.Flags()
+	watch := flags.BoolP("watch", "w", false, "show the job's progress until it ends")
+	explain := flags.Bool("explain", false, "show the job's plan, and why it is waiting")
+	leases := flags.Bool("leases", false, "list the running batches")
+	o := &reportOptions{}
+	a.addReportFlags(cmd, o)
+	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		if *watch && *explain || *leases && (*watch || *explain) {
+			return usage("--watch, --explain and --leases show different things: keep one")
+		}
+		for _, name := range []string{"quiet", "allow-bad", deadLettersFlag, statsFlag, eventsFlag} {
+			if flags.Changed(name) && !*watch {
+				return usage("--%s is for waiting until the job ends: add --watch, or leave it out", name)
+			}
+		}
+		if *explain && len(args) > 0 && (jobflags.IsSQL(args[0]) || jobflags.IsJobFile(args[0])) {
+			return usage("get takes the ID of a job; for a query or a job file, use millrace run --explain or millrace submit --explain")
+		}
+		return exactlyOne(whichJob)(cmd, args)
+	}
 	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		if *leases {
+		switch {
+		case *watch:
+			return a.watch(ctx, conn, args[0], o)
+		case *leases:
 			running, err := rpc.Running(ctx, conn, args[0])
 			if err != nil {
 				return conn.callError(ctx, err)
@@ -42,11 +79,60 @@ batch as one line. millrace explain --json has the reasons for waiting.`,
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
+		if *explain {
+			explained, err := rpc.Explain(ctx, conn, args[0])
+			if err != nil {
+				return conn.callError(ctx, err)
+			}
+			return a.printPlan(explained, job)
+		}
 		if job = marked(job, conn.record); a.json {
 			return a.printJSON(job)
 		}
 		return a.print("%s", jobReport(job, conn.waitReasons(ctx, job), conn.store))
 	})
+}
+
+// watch shows a job's progress until the job ends.
+func (a *app) watch(ctx context.Context, conn *connection, id string, o *reportOptions) error {
+	o.quiet = o.quiet || a.json // --json hides the progress bar and the summary
+	r, err := a.newReporter(ctx, conn, nil, o)
+	if err != nil {
+		return err
+	}
+	defer r.close()
+	if a.json {
+		return a.watchAsJSON(ctx, r, id)
+	}
+	return r.finish(runner.Follow(ctx, conn.Client, id, r.runnerOptions()), r.printOutcome)
+}
+
+// watchAsJSON prints each progress event as a line of JSON. It stops watching if a write fails.
+func (a *app) watchAsJSON(ctx context.Context, r *reporter, id string) error {
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	var writeErr error
+	options := r.runnerOptions()
+	options.Emit = func(event *pb.Event) {
+		r.handle(event)
+		if job := event.GetProgress(); job != nil && writeErr == nil {
+			if writeErr = a.printJSONLine(job); writeErr != nil {
+				stop()
+			}
+		}
+	}
+	err := runner.Follow(ctx, r.conn.Client, id, options)
+	if writeErr != nil {
+		err = writeErr
+	}
+	return r.finish(err, r.printOutcome)
+}
+
+func (a *app) printPlan(explained *workpb.ExplainJobResponse, job *pb.Job) error {
+	if a.json {
+		return a.printJSON(explained)
+	}
+	return a.print("%s", view.Plan(explained, job))
 }
 
 // waitReasons asks the coordinator why a job is waiting. It returns nil if the job has ended or the

@@ -36,7 +36,7 @@ The argument is the token, or a file that holds it. The token includes the
 coordinators' addresses; give --server if you reach them by another one.`,
 		Example: `  millrace login anna.token
   millrace login mr1-MIID… --server coordinator.example`,
-		Args: exactlyOne("missing the token: an operator can create one with millrace token create"),
+		Args: exactlyOne("missing the token: an operator can create one with millrace admin token create"),
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false

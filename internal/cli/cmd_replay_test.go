@@ -38,7 +38,7 @@ func programStderr(stderr string) string {
 func TestTheBatchThatEndedAJobIsReplayed(t *testing.T) {
 	c, job := failingCluster(t)
 	id := c.submit(append(job, "a.csv")...)
-	ended, replayed := c.ask("watch", id), c.ask("replay", id)
+	ended, replayed := c.ask("get", "--watch", id), c.ask("replay", id)
 	first := programStderr(ended.stderr)
 	c.want(replayed, 1, "", "the batch failed", "status 3")
 	if again := programStderr(replayed.stderr); first == "" || again != first || !strings.HasPrefix(first, id+" ") || !strings.HasSuffix(first, "/a.csv") {
@@ -53,8 +53,8 @@ func TestTheBatchThatEndedAJobIsReplayed(t *testing.T) {
 // A dead letter can be replayed, even without its file.
 func TestADeadLetterIsReplayed(t *testing.T) {
 	c, job := failingCluster(t)
-	id := c.submit(append(job, "--max-bad", "1", "--batches", "1", "a.csv")...)
-	c.want(c.ask("watch", "-q", id), 1, "")
+	id := c.submit(append(job, "--max-bad", "1", "--batch", "1/1", "a.csv")...)
+	c.want(c.ask("get", "--watch", "-q", id), 1, "")
 	first := programStderr(c.ask("dead", "show", id).stdout)
 	replayed := c.ask("replay", id, "letter", "1")
 	c.want(replayed, 1, "", "the batch failed", "status 3")
@@ -78,7 +78,7 @@ func TestAReplayedLetterKeepsItsOffset(t *testing.T) {
 	c.worker("w1")
 	for file, want := range map[string]string{"a.csv": "a.csv at offset 12:", "a.jsonl.gz": "a.jsonl.gz at offset 8:"} {
 		id := c.submit("--max-bad", "1", "--sql", "SELECT sum(v) FROM input", file)
-		c.want(c.ask("watch", "-q", id), 1, "")
+		c.want(c.ask("get", "--watch", "-q", id), 1, "")
 		c.want(c.ask("replay", id, "letter", "1"), 1, "", want)
 	}
 }
@@ -90,7 +90,7 @@ func TestAPartOfAFileIsReplayed(t *testing.T) {
 	c := newWorld(t, map[string]string{"a.txt": numbers(100), "b.txt": "b\n"}).cluster()
 	c.worker("w1")
 	id := c.submit("--command", "cat", "--output", "out", "a.txt", "b.txt")
-	c.want(c.ask("watch", "-q", id), 0, "")
+	c.want(c.ask("get", "--watch", "-q", id), 0, "")
 	before := c.parts(filepath.Join(c.dir, "out"))
 	a := filepath.Join(c.dir, "a.txt")
 	c.want(c.ask("replay", id, a+":12-24"), 0, "n0002\nn0003\n")
@@ -103,7 +103,7 @@ func TestAPartOfAFileIsReplayed(t *testing.T) {
 		t.Errorf("the sink has %q, and had %q", after, before)
 	}
 	query := c.submit("--sql", "SELECT upper(line) AS up FROM input", "b.txt")
-	c.want(c.ask("watch", "-q", query), 0, "")
+	c.want(c.ask("get", "--watch", "-q", query), 0, "")
 	c.want(c.ask("replay", query, "0-2"), 0, "up\nB\n")
 }
 
@@ -112,7 +112,7 @@ func TestABatchOfUploadedFilesIsReplayed(t *testing.T) {
 	c := newWorld(t, map[string]string{"a.txt": "one\ntwo\n"}).cluster()
 	c.worker("w1")
 	id := c.submit("--upload", "--max-bad", "1", "--retries", "0", "--shell", "--command", "if grep two; then exit 1; fi", "a.txt")
-	c.want(c.ask("watch", "-q", id), 1, "")
+	c.want(c.ask("get", "--watch", "-q", id), 1, "")
 	if err := os.Remove(filepath.Join(c.dir, "a.txt")); err != nil {
 		t.Fatal(err)
 	}
@@ -126,7 +126,7 @@ func TestReplayErrors(t *testing.T) {
 	c := bookCluster(t)
 	c.write("two.yaml", "source: {files: ['books/*.txt']}\nretries: 0\nstages:\n  - command: cat\n    name: first\n  - sql: SELECT CASE WHEN median(length(line)) > 0 THEN error('no') END AS x FROM input\n")
 	id := c.submit("two.yaml")
-	c.want(c.ask("watch", "-q", id), 1, "")
+	c.want(c.ask("get", "--watch", "-q", id), 1, "")
 	c.want(c.ask("replay", id), 1, "", "the output of stage first", "while the job is running")
 	c.want(c.ask("replay"), 2, "", "which job?")
 	c.want(c.ask("replay", id, "letter", "x"), 2, "", "not a record number")

@@ -313,9 +313,9 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 	case a.json:
 		return a.printJSONLine(summary)
 	case records == 0:
-		return a.print("%s continues: millrace watch %[1]s\n", id)
+		return a.print("%s continues: millrace get --watch %[1]s\n", id)
 	}
-	return a.print("%s is retrying %s: millrace watch %[1]s\n", id, view.Count(records, "record", "records"))
+	return a.print("%s is retrying %s: millrace get --watch %[1]s\n", id, view.Count(records, "record", "records"))
 }
 
 // printRetried prints the outcome of `millrace retry` after the job has ended. For example, it says

@@ -40,8 +40,8 @@ func breaking(t *testing.T, args ...string) *cluster {
 // submitPicky runs picky on the input, and waits until the job is done. Failing lines are set aside.
 func (c *cluster) submitPicky(args ...string) string {
 	c.Helper()
-	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--batch-files", "2", "--command", c.script("picky.sh"), "?.txt"}, args...)...)
-	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
+	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--batch", "2files", "--command", c.script("picky.sh"), "?.txt"}, args...)...)
+	c.want(c.ask("get", "--watch", id), 1, "", "2 bad records were set aside")
 	return id
 }
 
@@ -61,7 +61,7 @@ func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
 	}
 	c.want(c.ask("result", id), 0, numbers(400))
 	c.want(c.ask("retry", id), 1, "", "all records that job "+id+" had set aside were tried again")
-	c.want(c.ask("watch", id), 0, "", "done in")
+	c.want(c.ask("get", "--watch", id), 0, "", "done in")
 }
 
 // An aggregate includes the retried records, even after a restart of the coordinator.
@@ -76,7 +76,7 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 	c.write("sum.yaml", "source: {files: [a.txt]}\nbatch: {batches: 1}\nlimits: {max_bad: 9}\nretries: 0\nstages:\n"+
 		"  - command: "+c.script("picky.sh")+"\n  - sql: SELECT count(*) AS n, max(line) AS last FROM input\n")
 	id := c.submit("sum.yaml", "--output-format", "csv")
-	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
+	c.want(c.ask("get", "--watch", id), 1, "", "2 bad records were set aside")
 	c.want(c.ask("result", id), 1, "n,last\n398,n0399\n", "2 bad records were set aside")
 	c.write("broken", "none\n")
 	c.restart("--store", "jobs")
@@ -151,10 +151,10 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 func TestNothingToRetry(t *testing.T) {
 	c := bookCluster(t)
 	id := c.submit("--command", "cat", "books/a.txt")
-	c.ask("watch", "-q", id)
+	c.ask("get", "--watch", "-q", id)
 	c.want(c.ask("retry", id), 1, "", "has set no record aside")
 	failed := c.submit("--command", "false", "--retries", "0", "--keep", "0", "--output", "out", "books/a.txt")
-	c.ask("watch", "-q", failed)
+	c.ask("get", "--watch", "-q", failed)
 	c.want(c.ask("retry", failed), 1, "", "has kept no results")
 	c.want(c.ask("retry", "nonsense"), 1, "", "nonsense")
 }
@@ -185,7 +185,7 @@ func TestAFailedJobContinues(t *testing.T) {
 	c := newWorld(t, fourFiles).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
 	c.worker("w1")
 	id := c.submit(append(logging(c.dir), "--upload", "--output", "out")...)
-	c.want(c.ask("watch", id), 1, "", "millrace retry "+id)
+	c.want(c.ask("get", "--watch", id), 1, "", "millrace retry "+id)
 	c.restart("--store", "jobs")
 	c.write("fixed", "")
 	c.want(c.ask("retry", id), 0, "", "done in")
@@ -201,8 +201,8 @@ func TestRetryWithChangedInput(t *testing.T) {
 	c.worker("w1")
 	args := logging(c.dir)
 	some, none := c.submit(args...), c.submit(append(args[2:len(args)-1], "3.txt", "--output", "out")...)
-	c.want(c.ask("watch", some), 1, "", "millrace retry")
-	c.want(c.ask("watch", none), 1, "", "millrace retry")
+	c.want(c.ask("get", "--watch", some), 1, "", "millrace retry")
+	c.want(c.ask("get", "--watch", none), 1, "", "millrace retry")
 	c.write("3.txt", "changed\n")
 	c.want(c.ask("retry", some), 1, "", "3.txt has changed")
 	c.want(c.ask("retry", none), 0, "", "done in") // no batch had finished: it is planned again

@@ -38,60 +38,22 @@ const keyOfBookmark = "; with --incremental or --follow, it names the bookmark o
 const jobArgs = "[QUERY | query.sql | job.yaml] [file…]"
 
 const runLong = `Run a job on all cores of this machine. The input is files, folders, patterns
-(** matches subfolders), or - for standard input. Files are read in the order
-given, and a pattern's matches in name order.
+(** matches subfolders), URLs such as s3://logs/, or - for standard input.
 
-Input and output can be in a bucket (s3://, gs://, az://), and input also on the
-web (https://). Credentials come from where the cloud's own tools take them,
-such as AWS_PROFILE. For MinIO or R2, also set AWS_ENDPOINT_URL.
-
-Each of these flags adds a step that processes the input:
-  --sql       A DuckDB query over the table input. Plain text has one column,
-              line. CSV without a header has column0, column1 and so on. You can
-              also select filename. A query can name its files itself, as in
-              FROM 'orders/*.parquet' JOIN 'users.csv', and then needs no input.
-  --command   A program that runs for each file or batch. Quotes work as in a
-              shell, but pipes and variables need --shell. {} stands for the
-              file's path, for a line with --each-line, or for a value after
-              :::. As in GNU parallel, there are {.}, {/}, {//}, {/.} and {#}.
-              {1} and {name} select a list or a column; {{}} is a literal {}.
+Each of these flags adds a step, which reads the output of the step before it:
+  --sql       A DuckDB query over the table input. A query can also name its
+              files itself, as in FROM 'orders/*.parquet' JOIN 'users.csv'.
+  --command   A program that runs for each file. {} stands for the file's path,
+              for a line with --each-line, or for a value after :::.
   --python    A Python function that gets each record as a dict (a str for plain
               text). It returns a record or None, or yields several records.
-              It can be async, or a class that is made once per process.
-  --function  A Go function that is compiled into this binary.
 
-Several steps form a chain, in which each reads the output of the one before it.
-A flag such as --shell, -j or --retries then belongs to the step that it
-follows. Before the first step, it holds for each.
+Without these flags, the first argument is a query, a .sql file or a job file.
+Flags override a job file's settings, and files after it replace its input.
 
 The result goes to standard output unless you use -o. Records are printed as a
-table on a terminal, and as CSV in a pipe. A program's output is passed on
-unchanged. Progress and errors go to standard error.
-
-Without these flags, the first argument is a query, a .sql file with a query, or
-a job file. An argument that names an existing file is never taken for a query.
-With a job file, flags override its settings, and files named after it replace
-its input. All relative paths start at the working directory.
-
-With --follow, the job is a stream over growing files or a pipe such as tail -f.
-The input kafka://host:9092/topic is a stream too, unless you add --until now or
---incremental. Its query can also select kafka_key, kafka_headers and
-kafka_time. For windows, group by
-time_bucket(size, ts), time_buckets(size, hop, ts) or session_start(gap, ts).
-DISTINCT ON (id) drops duplicates. Programs and functions use as many slots as
-they need. No checkpoint has their variables, so keep totals in a query.
-
-With --incremental, a run reads only what is new, and adds to the output. A
-bookmark in your state folder says what is done. A folder, a table or a topic
-names its bookmark; any other output needs --key.
-
-With --ssh, other machines run the batches. They need only an ssh login and the
-programs that the job calls. Millrace sends itself, your scripts and the input,
-and the result arrives here.
-
-Every run is remembered: millrace list shows it, and millrace retry continues it
-after a failure or an interruption. In a script, --key makes the same command
-safe to repeat.`
+table on a terminal, and as CSV in a pipe. After a failure or an interruption,
+millrace retry runs only what is missing.`
 
 const runExample = `  # Count requests by status
   millrace run "SELECT status, count(*) AS n FROM 'logs/*.csv' GROUP BY status"
@@ -99,49 +61,24 @@ const runExample = `  # Count requests by status
   # Combine many CSV files into one Parquet file
   millrace run 'SELECT * FROM input' 'logs/*.csv' -o logs.parquet
 
-  # Run the query in a file
-  millrace run report.sql 'logs/*.csv'
-
-  # Join the input with another file
-  millrace run 'logs/*.csv' --table users=users.csv \
-    --sql 'SELECT * FROM input JOIN users USING (user_id)'
+  # Call a Python function for each record, and allow 10 bad records
+  millrace run --python clean.py:parse --max-bad 10 'logs/*.csv'
 
   # Run a program for each file, for each line, and for each combination
-  millrace run --command 'convert {} -resize 50% small/{/}' 'photos/*.jpg'
+  millrace run --command 'wc -w' 'books/**/*.txt'
   millrace run --each-line -j 50 --command 'curl -s {}' urls.txt
   millrace run --command './simulate {1} {2}' ::: 1 2 3 ::: small large
-
-  # Count the words in each file, four files at a time
-  millrace run -j 4 --command 'wc -w' 'books/**/*.txt'
 
   # Convert the files whose output is missing
   millrace run --command 'ffmpeg -i {} {out}' 'videos/**/*.avi' \
     -o small --output-name '{dir}/{stem}.mp4' --skip-existing
 
-  # Do the work on two other machines
-  millrace run --ssh node1,node2 --command 'wc -w' 'books/**/*.txt'
-
-  # Search standard input; grep exits with 1 if nothing matches
-  cat big.log |
-    millrace run --command 'grep ERROR' --ok-exit 0,1 --batch-bytes 16MB -
-
-  # Call a Python function for each record, and allow 10 bad records
-  millrace run --python clean.py:parse --max-bad 10 'logs/*.csv'
-
-  # Count requests per minute in a growing log
-  millrace run access.csv --follow --sql "SELECT count(*) AS n,
-    time_bucket(INTERVAL '1 minute', ts) AS minute FROM input GROUP BY minute"
-
-  # Call a function for each message of a topic, and write to another topic
-  millrace run --python clean.py:parse kafka://kafka:9092/raw \
-    -o kafka://kafka:9092/clean
-
   # Add the errors of the files that are new since the last run
   millrace run --incremental 'logs/**/*.json.gz' -o errors/ \
     --sql 'FROM input WHERE status >= 500'
 
-  # Run a job file; even after a crash, the same command continues it
-  millrace run job.yaml --key report-2026-05`
+  # Do the work on two other machines
+  millrace run --ssh node1,node2 --command 'wc -w' 'books/**/*.txt'`
 
 func (a *app) runCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -149,9 +86,7 @@ func (a *app) runCommand() *cobra.Command {
 		Long: runLong, Example: runExample,
 	}
 	job, o := a.addJobFlags(cmd), addRunFlags(cmd)
-	cmd.Flags().BoolVar(&o.web, "web", false, "print a link to a web page that shows the job, and serve it until Ctrl-C")
-	cmd.Flags().Var(reportPath(&job.report.pageFile), reportFlag, "save the job's web page in this HTML `file`")
-	groupFlags(cmd, runGroups)
+	groupFlags(cmd, runGroups, topicList())
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := job.parse(args); err != nil {
 			return err
@@ -186,7 +121,6 @@ type runOptions struct {
 	runner.Local
 	gpuDevices   string
 	dryRun       bool
-	web          bool
 	hosts        string
 	hostsFlag    *pflag.Flag
 	exchangePort string
@@ -247,6 +181,8 @@ func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
 	addFormatFlag(cmd, &job.report.format, output.FolderFormats()...)
 	job.flags.OutputFormat = &job.report.format
 	cmd.Flags().BoolVar(&job.report.explain, "explain", false, "show the plan without running the job")
+	cmd.Flags().BoolVar(&job.report.web, "web", false, "print a link to a web page that shows the job, and serve it until Ctrl-C")
+	cmd.Flags().Var(reportPath(&job.report.pageFile), reportFlag, "save the job's web page in this HTML `file`")
 	a.addReportFlags(cmd, &job.report)
 	complete(cmd, "function", a.functions.Names()...)
 	return job
@@ -309,10 +245,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	}
 	defer r.close()
 	obeyTerminal(r.bar)
-	if o.web || r.pageFile != nil {
-		return a.runWithPage(ctx, r, job, o)
-	}
-	return r.finish(a.runHere(ctx, r, job, o), r.printOutcome)
+	return a.runReported(ctx, r, func() error { return a.runHere(ctx, r, job, o) })
 }
 
 // runHere gives this process to a job, and runs it. The reporter gets the job's events and result.

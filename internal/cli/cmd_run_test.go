@@ -113,7 +113,7 @@ func TestAnEmptyOutputHasNoHeader(t *testing.T) {
 func TestBatchesWithoutResultRows(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"year=2025/a.csv": "x\n1\n", "year=2026/b.csv": "x\n1\n2\n"})
-	w.want(w.run("", "run", "-q", "--batch-files", "1", "--sql", "SELECT count(*) AS n FROM batch WHERE year = 2026", "year=*"), 0, "n\n0\n2\n")
+	w.want(w.run("", "run", "-q", "--batch", "1files", "--sql", "SELECT count(*) AS n FROM batch WHERE year = 2026", "year=*"), 0, "n\n0\n2\n")
 }
 
 // Each of the first batches may have bad records.
@@ -124,7 +124,7 @@ func TestBadRecordsEverywhere(t *testing.T) {
 		fmt.Fprintln(&lines, i, map[bool]string{true: "BAD"}[i%20 == 10])
 	}
 	w := newWorld(t, map[string]string{"in.txt": lines.String()})
-	got := w.run("", "run", "-q", "--batches", "1", "--max-bad", "200", "--allow-bad", "--shell", "--command", "x=$(cat); case $x in *BAD*) exit 3; esac; echo \"$x\"", "in.txt")
+	got := w.run("", "run", "-q", "--batch", "1/1", "--max-bad", "200", "--allow-bad", "--shell", "--command", "x=$(cat); case $x in *BAD*) exit 3; esac; echo \"$x\"", "in.txt")
 	if got.status != 0 || strings.Count(got.stdout, "\n") != 950 {
 		t.Errorf("status %d, %d lines: %s", got.status, strings.Count(got.stdout, "\n"), got.stderr)
 	}
@@ -209,7 +209,7 @@ func TestBadRecordsAreShown(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat("x,1\n", 1_000_000) + "x,lots\nx,1\n"})
 	const query = "SELECT sum(v) AS s FROM input"
-	w.want(w.run("", "run", "--sql", query, "a.csv", "--batches", "4"), 1, "", "a.csv at offset 4000004", "lots", "--max-bad")
+	w.want(w.run("", "run", "--sql", query, "a.csv", "--batch", "1/4"), 1, "", "a.csv at offset 4000004", "lots", "--max-bad")
 	w.want(w.run("", "run", "--sql", query, "a.csv", "--max-bad", "5"), 1, "s\n1000001\n", "1 bad record was set aside", "a.csv at offset 4000004")
 	if got := w.run("", "run", "-q", "--sql", query, "a.csv", "--max-bad", "1%", "--allow-bad"); got.status != 0 || got.stderr != "" {
 		t.Errorf("where they are allowed it ends with %d: %s", got.status, got.stderr)
@@ -258,7 +258,7 @@ func TestJobFile(t *testing.T) {
 		"bad.json":  `{"source": {"files": "x"}, "stages": [{"comand": "cat"}]}`,
 	})
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "25\n25\n25\n25\n")
-	w.want(w.run("", "run", "-q", "job.yaml", "--batches", "2"), 0, "50\n50\n")
+	w.want(w.run("", "run", "-q", "job.yaml", "--batch", "1/2"), 0, "50\n50\n")
 	w.want(w.run("1\n2\n", "run", "-q", "stdin.yml"), 0, "2\n")
 	w.want(w.run("", "run", "bad.json"), 2, "", "bad.json:1:22", `did you mean "command"?`)
 	w.want(w.run("", "check", "bad.json"), 2, "", "bad.json:1:22")
@@ -412,7 +412,7 @@ func TestExplain(t *testing.T) {
 func TestExplainSQL(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "k,v\nx,1\n"})
-	got := w.run("", "run", "--explain", "--batches", "2", "--sql", "SELECT k, avg(v) AS m FROM input GROUP BY k", "a.csv")
+	got := w.run("", "run", "--explain", "--batch", "1/2", "--sql", "SELECT k, avg(v) AS m FROM input GROUP BY k", "a.csv")
 	for _, said := range []string{"1 file", "header true", "columns: k VARCHAR, v BIGINT", "stage 2", "collects all outputs", "needs: sql"} {
 		if !strings.Contains(got.stdout, said) {
 			t.Errorf("%q is not said in:\n%s%s", said, got.stdout, got.stderr)
@@ -426,7 +426,7 @@ func TestVersionAndSchema(t *testing.T) {
 	if got := w.run("", "version", "--json"); json.Unmarshal([]byte(got.stdout), &v) != nil || v.Version == "" {
 		t.Errorf("%+v", got)
 	}
-	if got := w.run("", "schema"); !json.Valid([]byte(got.stdout)) {
+	if got := w.run("", "check", "--schema"); !json.Valid([]byte(got.stdout)) {
 		t.Errorf("%+v", got)
 	}
 }
@@ -459,7 +459,7 @@ func TestRunContinuesAfterACrash(t *testing.T) {
 	}
 	w := newWorld(t, map[string]string{"in.txt": lines.String()})
 	w.fifo("go")
-	args := []string{"run", "--key", "k", "--slots", "1", "--batch-records", "1", "--shell",
+	args := []string{"run", "--key", "k", "--slots", "1", "--batch", "1", "--shell",
 		"--command", "read n; echo $n >>ran; if [ $n = 200 -a ! -e again ]; then cat go; fi; echo $n", "in.txt"}
 	first := w.command(args...)
 	if err := first.Start(); err != nil {

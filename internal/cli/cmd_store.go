@@ -28,8 +28,8 @@ const storeLong = `Maintain a coordinator's store: the folder or bucket (--store
 job log and the results.
 
 To back up a store, copy its log folder first and then the rest. To restore it,
-copy the backup to a new location, run millrace store restored on the copy, and
-start the coordinators with it.`
+copy the backup to a new location, run millrace admin store restored on the
+copy, and start the coordinators with it.`
 
 const storeCheckLong = `Read every object in a store, and verify its checksums: the log, its snapshots,
 the bookmarks, and the jobs' outputs, uploads and logs. Check that the objects
@@ -46,8 +46,8 @@ before any coordinator uses the copy.`
 func (a *app) storeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "store", Short: "Check a store, or prepare a restored backup", Long: storeLong, Args: cobra.NoArgs,
-		Example: `  millrace store check /shared/millrace
-  millrace store restored s3://backup/millrace`,
+		Example: `  millrace admin store check /shared/millrace
+  millrace admin store restored s3://backup/millrace`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	var force bool
@@ -149,7 +149,7 @@ func checkBookmarks(ctx context.Context, s store.Store) (count int, findings []l
 	return len(all), findings, err
 }
 
-// storeJSON is the output of `store check --json`.
+// storeJSON is the output of `admin store check --json`.
 type storeJSON struct {
 	Log       string        `json:"log"`
 	Term      uint64        `json:"term"`
@@ -163,7 +163,7 @@ type storeJSON struct {
 	Findings  []findingJSON `json:"findings"`
 }
 
-// findingJSON describes a damaged or missing object of a store, in the output of `store check --json`.
+// findingJSON describes a damaged or missing object of a store, in the output of `admin store check --json`.
 type findingJSON struct {
 	Object  string `json:"object"`
 	Problem string `json:"problem"`
@@ -217,7 +217,7 @@ func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) er
 		return failed(err)
 	}
 	if !report.Readable {
-		return failed(errors.New("a coordinator can't start with this store: use another backup; millrace store check lists the damage"))
+		return failed(errors.New("a coordinator can't start with this store: use another backup; millrace admin store check lists the damage"))
 	}
 	if !force && report.Leader != "" {
 		if conn, err := net.DialTimeout("tcp", report.Leader, time.Second); err == nil {

@@ -30,18 +30,18 @@ func TestStoreIsChecked(t *testing.T) {
 	id := c.submit("--command", "cat", "books/a.txt")
 	c.want(c.ask("result", "-q", id), 0, books["books/a.txt"])
 	large := c.submit("--command", "head -c 100000 /dev/zero", "books/a.txt")
-	c.want(c.ask("watch", "-q", large), 0, "")
-	if got := c.run("", "store", "check", store); got.status != 0 {
+	c.want(c.ask("get", "--watch", "-q", large), 0, "")
+	if got := c.run("", "admin", "store", "check", store); got.status != 0 {
 		t.Errorf("%+v", got)
 	}
-	w.want(w.run("", "store", "restored", store), 1, "", "still running", "--force")
+	w.want(w.run("", "admin", "store", "restored", store), 1, "", "still running", "--force")
 	c.coordinator.signal(syscall.SIGKILL)
 	c.coordinator.wait()
 	backup := filepath.Join(w.dir, "backup")
 	if err := os.CopyFS(backup, os.DirFS(store)); err != nil {
 		t.Fatal(err)
 	}
-	if got := w.run("", "store", "restored", backup); got.status != 0 {
+	if got := w.run("", "admin", "store", "restored", backup); got.status != 0 {
 		t.Errorf("%+v", got)
 	}
 	again := w.cluster("--store", backup)
@@ -57,7 +57,7 @@ func TestStoreIsChecked(t *testing.T) {
 		t.Fatal(err)
 	}
 	var found storeJSON
-	got := w.run("", "store", "check", "--json", backup)
+	got := w.run("", "admin", "store", "check", "--json", backup)
 	if err := json.Unmarshal([]byte(got.stdout), &found); err != nil || got.status != 1 || !found.Readable || len(found.Findings) != 1 {
 		t.Errorf("%v: %+v", err, got)
 	}
@@ -105,8 +105,8 @@ func TestUnreadableBackupIsRefused(t *testing.T) {
 		backup := t.TempDir()
 		writeLog(t, backup, fact)
 		before, _ := filepath.Glob(filepath.Join(backup, "log", "*"))
-		w.want(w.run("", "store", "restored", backup), 1, "", want)
-		w.want(w.run("", "store", "restored", "--force", backup), 1, "", want)
+		w.want(w.run("", "admin", "store", "restored", backup), 1, "", want)
+		w.want(w.run("", "admin", "store", "restored", "--force", backup), 1, "", want)
 		if after, _ := filepath.Glob(filepath.Join(backup, "log", "*")); !slices.Equal(before, after) {
 			t.Errorf("the log has %v, want %v", after, before)
 		}
@@ -117,7 +117,7 @@ func TestUnreadableBackupIsRefused(t *testing.T) {
 func TestStoreCheckOnlyReads(t *testing.T) {
 	w := newWorld(t, nil)
 	backup := t.TempDir()
-	w.want(w.run("", "store", "check", backup), 1, "", "no coordinator has ever used")
+	w.want(w.run("", "admin", "store", "check", backup), 1, "", "no coordinator has ever used")
 	if left, err := os.ReadDir(backup); len(left) > 0 || err != nil {
 		t.Errorf("the check has created %v, %v", left, err)
 	}
@@ -126,17 +126,17 @@ func TestStoreCheckOnlyReads(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer os.Chmod(backup, 0o700)
-	if got := w.run("", "store", "check", backup); got.status != 0 || !strings.Contains(got.stdout, "no problems found") {
+	if got := w.run("", "admin", "store", "check", backup); got.status != 0 || !strings.Contains(got.stdout, "no problems found") {
 		t.Errorf("%+v", got)
 	}
 }
 
 func TestNoStore(t *testing.T) {
 	w := newWorld(t, books)
-	w.want(w.run("", "store", "check"), 2, "", "which store?")
-	w.want(w.run("", "store", "check", "nowhere"), 1, "", "nowhere")
-	w.want(w.run("", "store", "check", "books"), 1, "", "no coordinator has ever used")
-	w.want(w.run("", "store", "restored", "books"), 1, "", "there is none in this store")
-	w.want(w.run("", "store", "check", "ftp://x"), 1, "", "s3://")
+	w.want(w.run("", "admin", "store", "check"), 2, "", "which store?")
+	w.want(w.run("", "admin", "store", "check", "nowhere"), 1, "", "nowhere")
+	w.want(w.run("", "admin", "store", "check", "books"), 1, "", "no coordinator has ever used")
+	w.want(w.run("", "admin", "store", "restored", "books"), 1, "", "there is none in this store")
+	w.want(w.run("", "admin", "store", "check", "ftp://x"), 1, "", "s3://")
 	w.want(w.run("", "coordinator", "--listen", "127.0.0.1:0", "--store", "nowhere/at/all"), 2, "", "nowhere/at")
 }

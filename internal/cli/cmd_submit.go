@@ -24,9 +24,12 @@ import (
 
 const submitName = "submit"
 
-const submitLong = `Submit a job to a cluster and print its ID. The input and the job options are
-the same as for millrace run. With --wait, the command shows progress and prints
-the result. Ctrl-C stops the waiting, but the job keeps running.
+const submitLong = `Submit a job to a cluster and print its ID. It takes the input and the flags of
+millrace run, except those that describe machines: --ssh, --slots, --store,
+--gpu-devices and --exchange-port.
+
+With --wait, --web or --report, the command shows progress and prints the
+result. Ctrl-C stops the waiting, but the job keeps running.
 
 Workers read the input and write output folders, so these paths must be below
 their data roots. Relative paths start at your working directory. A single
@@ -65,22 +68,11 @@ const submitExample = `  # Count requests by status, and wait for the result
   # Show the plan without running the job
   millrace submit --explain --sql 'SELECT median(x) FROM input' '/data/*.csv'`
 
-// submitGroups returns the sections of flags in `submit --help`. It takes the sections of `run`,
-// removes the flags for local jobs, such as --slots, and adds the flags for clusters.
-func submitGroups() []flagGroup {
-	groups := []flagGroup{
-		{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "key", "cancel-on-interrupt"}},
-	}
-	for _, group := range runGroups {
-		group.flags = slices.DeleteFunc(slices.Clone(group.flags), func(name string) bool {
-			return slices.Contains([]string{"slots", "ssh", "upload-file", "exchange-port", "dry-run", "web", reportFlag, "gpu-devices", "max-memory", "keep", "store", "key"}, name)
-		})
-		groups = append(groups, group)
-	}
-	return append(groups,
-		flagGroup{"Share the cluster", []string{"label", "python-env", "priority", "weight", "finish-by", "user"}},
-		flagGroup{"Connect to the cluster", clientFlags})
-}
+// These sections of `submit --help` come before and after those of `run`.
+var (
+	submitGroups  = []flagGroup{{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "cancel-on-interrupt"}}}
+	sharingGroups = []flagGroup{{"Share the cluster", []string{"label", "python-env", "max-memory", "priority", "weight", "finish-by", "user"}}}
+)
 
 func (a *app) submitCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -96,7 +88,7 @@ func (a *app) submitCommand() *cobra.Command {
 func (a *app) addClusterJobFlags(cmd *cobra.Command) (*newJob, *submitOptions) {
 	job := a.addJobFlags(cmd)
 	job.flags.AddSharing()
-	groupFlags(cmd, submitGroups())
+	groupFlags(cmd, slices.Concat(submitGroups, runGroups, sharingGroups, []flagGroup{{"Connect to the cluster", clientFlags}}), topicList())
 	return job, addSubmitFlags(cmd)
 }
 
@@ -106,6 +98,8 @@ type submitOptions struct {
 	client       *clientOptions
 	user         string
 	temporaryKey bool
+	dryRun       bool
+	memoryBytes  int64
 	server       *pflag.Flag
 }
 
@@ -121,6 +115,11 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.StringVar(&o.Key, "key", "", "make the command safe to repeat: the same `name` continues an incomplete job, and does nothing after a success"+keyOfBookmark)
 	f.BoolVar(&o.temporaryKey, "temporary-key", false, "the key is made up, and need not outlive its job")
 	f.Lookup("temporary-key").Hidden = true
+	f.BoolVar(&o.dryRun, "dry-run", false, "submit nothing, and do what millrace run --dry-run does on this machine")
+	f.Var(settings.Func("size", func(s string) (err error) { // no setting, because MILLRACE_MAX_MEMORY describes a process
+		o.memoryBytes, err = jobspec.ParseBytes(s)
+		return err
+	}), "max-memory", "the job's memory limit on each worker (default: the worker's limit)")
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	f.VarP(settings.Func("time", func(s string) error {
 		keep, err := settings.Time(0)(s)
@@ -142,7 +141,14 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	if err := job.parse(args); err != nil {
 		return err
 	}
-	o.Wait = o.Wait || job.report.analyze
+	if o.memoryBytes != 0 {
+		job.Spec.Limits = cmp.Or(job.Spec.Limits, &pb.Limits{})
+		job.Spec.Limits.MaxMemoryBytes = o.memoryBytes
+	}
+	if o.dryRun {
+		return a.dryRunHere(ctx, job)
+	}
+	o.Wait = o.Wait || job.report.analyze || job.report.web || job.report.pageFile != ""
 	if job.report.deadLetters != "" && !o.Wait {
 		return usage("--dead-letters needs --wait; or read the bad records later with millrace dead")
 	}
@@ -178,7 +184,7 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 			o.Receipt.Output = r.out.Describe()
 			o.Receipt.Output.File, o.Receipt.Output.Replaces = job.report.file, runner.FileVersion(job.report.file)
 		}
-		err = r.finish(runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()), r.printOutcome)
+		err = a.runReported(ctx, r, func() error { return runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()) })
 		if err != nil || waits {
 			return err
 		}

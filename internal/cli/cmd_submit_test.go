@@ -17,7 +17,7 @@ import (
 func TestSubmitAndComeBack(t *testing.T) {
 	c := bookCluster(t)
 	id := c.submit("--name", "count", "--command", "wc -w", "books/**/*.txt")
-	c.want(c.ask("watch", id), 0, "", "done in", "3 files")
+	c.want(c.ask("get", "--watch", id), 0, "", "done in", "3 files")
 	for range 2 { // a kept result can be read repeatedly
 		c.want(c.ask("result", id), 0, "3\n1\n3\n")
 	}
@@ -33,7 +33,7 @@ func TestSubmitAndComeBack(t *testing.T) {
 	if got := c.ask("list"); !strings.Contains(got.stdout, id+"  count") {
 		t.Errorf("%+v", got)
 	}
-	if got := c.ask("explain", id); got.status != 0 || !strings.Contains(got.stdout, "command wc -w") {
+	if got := c.ask("get", "--explain", id); got.status != 0 || !strings.Contains(got.stdout, "command wc -w") {
 		t.Errorf("%+v", got)
 	}
 	c.want(c.ask("rm", id), 0, id+" removed\n")
@@ -64,12 +64,12 @@ func TestSubmitAndWaitIsRun(t *testing.T) {
 		{"--warm", "--command", "cat", "books/a.txt"},
 		{"--shell", "--command", "sort | head -n 1", "books/a.txt"},
 		{"job.yaml"},
-		{"job.yaml", "--batches", "2"},
+		{"job.yaml", "--batch", "1/2"},
 		{"--retries", "0", "--shell", "--command", "echo for you >&2; exit 3", "books/a.txt"},
 		{"--command", "cat", "nowhere/*.txt"},
 		{"--command", "cat"},
 		{"--command", "cat", "--output-format", "xml", "books"},
-		{"--command", "cat", "--batches", "-1", "books"},
+		{"--command", "cat", "--batch", "1/-1", "books"},
 	} {
 		want := c.run("", append([]string{"run", "-q"}, args...)...)
 		got := c.ask(append([]string{"submit", "--wait", "-q"}, args...)...)
@@ -134,11 +134,11 @@ func TestSubmitExplains(t *testing.T) {
 
 func TestSubmitTakesSmallInputAlong(t *testing.T) {
 	c := bookCluster(t)
-	c.want(c.askWith("a b\nc\n", "submit", "--wait", "-q", "--batches", "1", "--command", "wc -w", "-"), 0, "3\n")
+	c.want(c.askWith("a b\nc\n", "submit", "--wait", "-q", "--batch", "1/1", "--command", "wc -w", "-"), 0, "3\n")
 	c.want(c.askWith("a b\nc", "submit", "--wait", "-q", "--command", "cat", "-"), 0, "a b\nc\n")
 	many := strings.Repeat("x\n", 100_000)
 	c.want(c.askWith(many, "submit", "--wait", "-q", "--command", "wc -l", "-"), 0, "100000\n")
-	c.want(c.askWith(many, "submit", "--wait", "-q", "--batches", "2", "--command", "wc -l", "-"), 0, "50000\n50000\n")
+	c.want(c.askWith(many, "submit", "--wait", "-q", "--batch", "1/2", "--command", "wc -l", "-"), 0, "50000\n50000\n")
 	for stdin, args := range map[string][]string{
 		"a,b\n1,2\n":                  {"--format", "csv", "-"},
 		"a\n":                         {"books/a.txt", "-"},
@@ -156,19 +156,19 @@ func TestSubmitTakesSmallInputAlong(t *testing.T) {
 func TestInterruptEndsTheWaiting(t *testing.T) {
 	longtest.Skip(t)
 	c := bookCluster(t)
-	for _, args := range [][]string{{"submit", "--wait", "--function", "nobody", "books/a.txt"}, {"watch"}} {
-		if args[0] == "watch" {
+	for _, args := range [][]string{{"submit", "--wait", "--function", "nobody", "books/a.txt"}, {"get", "--watch"}} {
+		if args[0] == "get" {
 			args = append(args, c.submit("--function", "nobody", "books/a.txt"))
 		}
 		cmd := c.client(args...)
 		got := c.interrupted(cmd, "waits: ", syscall.SIGINT)
-		c.want(got, 130, "", "lacks the processor `function:nobody`", "still running", "millrace watch", "cancel")
+		c.want(got, 130, "", "lacks the processor `function:nobody`", "still running", "millrace get --watch", "cancel")
 		jobs := c.jobs() // newest first
 		if jobs[0].State != pb.JobState_JOB_STATE_PLANNING {
 			t.Errorf("%+v", jobs)
 		}
 		c.want(c.ask("cancel", jobs[0].Id, "--reason", "enough"), 0, jobs[0].Id+" cancelled\n")
-		c.want(c.ask("watch", jobs[0].Id), 1, "", "cancelled: enough")
+		c.want(c.ask("get", "--watch", jobs[0].Id), 1, "", "cancelled: enough")
 		c.want(c.ask("cancel", jobs[0].Id), 0, jobs[0].Id+" cancelled\n") // cancelling twice is no error
 	}
 }
@@ -180,6 +180,18 @@ func TestInterruptCancelsWhereThatIsWanted(t *testing.T) {
 	c.want(c.interrupted(cmd, "waits: ", syscall.SIGTERM), 143, "", "interrupted")
 	if jobs := c.jobs(); len(jobs) != 1 || jobs[0].State != pb.JobState_JOB_STATE_CANCELLED {
 		t.Errorf("%+v", jobs)
+	}
+}
+
+func TestSubmitWithAReportOrADryRun(t *testing.T) {
+	c := bookCluster(t)
+	c.want(c.ask("submit", "--dry-run", "--command", "echo", ":::", "a"), 0, "echo a\n")
+	if jobs := c.jobs(); len(jobs) != 0 {
+		t.Errorf("a dry run has submitted %v", jobs)
+	}
+	c.want(c.ask("submit", "-q", "--report", "job.html", "--max-memory", "256MiB", "--command", "wc -w", "books/a.txt"), 0, "3\n")
+	if page := c.contentOf("job.html"); !strings.Contains(page, c.jobs()[0].GetId()) {
+		t.Errorf("the report doesn't name its job:\n%s", page)
 	}
 }
 
@@ -196,7 +208,7 @@ func TestPauseAndResume(t *testing.T) {
 func TestWatchAsJSON(t *testing.T) {
 	c := bookCluster(t)
 	id := c.submit("--command", "wc -w", "books")
-	got := c.ask("watch", "--json", id)
+	got := c.ask("get", "--watch", "--json", id)
 	lines := strings.Split(strings.TrimSuffix(got.stdout, "\n"), "\n")
 	last := &pb.Job{}
 	if err := protojson.Unmarshal([]byte(lines[len(lines)-1]), last); err != nil || got.status != 0 || last.State != pb.JobState_JOB_STATE_DONE {
@@ -208,13 +220,13 @@ func TestWatchAsJSON(t *testing.T) {
 	}
 	defer closed.Close()
 	reader.Close()
-	cmd := c.client("watch", "--json", id)
+	cmd := c.client("get", "--watch", "--json", id)
 	cmd.Stdout = closed
 	if got := c.finish(cmd); got.status != 0 || got.stderr != "" {
 		t.Errorf("with a closed pipe: %+v", got)
 	}
 	id = c.submit("--retries", "0", "--command", "false", "books/a.txt")
-	if got := c.ask("watch", "--json", id); got.status != 1 || !strings.Contains(got.stdout, `"failure_class":"OUTCOME_CLASS_RETRYABLE"`) {
+	if got := c.ask("get", "--watch", "--json", id); got.status != 1 || !strings.Contains(got.stdout, `"failure_class":"OUTCOME_CLASS_RETRYABLE"`) {
 		t.Errorf("%+v", got)
 	}
 }
@@ -237,7 +249,7 @@ func TestResultIsWaitedFor(t *testing.T) {
 func TestResultInFiles(t *testing.T) {
 	c := bookCluster(t)
 	id := c.submit("--command", "cat", "--output", "out", "books")
-	c.want(c.ask("watch", "-q", id), 0, "")
+	c.want(c.ask("get", "--watch", "-q", id), 0, "")
 	c.want(c.ask("result", id), 1, "", "files")
 	id = c.submit("--command", "sleep 60", "--output", "none", "books")
 	c.want(c.ask("cancel", id), 0, id+" cancelled\n")

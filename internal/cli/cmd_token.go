@@ -54,8 +54,8 @@ the key folder with --pki.
 
 Treat a token like a password. It can be used any number of times until it
 expires, and a token for workers includes the gossip keys.`,
-		Example: `  millrace token create --pki pki --role worker
-  millrace token create --role client --name anna --group data`,
+		Example: `  millrace admin token create --pki pki --role worker
+  millrace admin token create --role client --name anna --group data`,
 		Args: cobra.NoArgs,
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
@@ -67,7 +67,7 @@ expires, and a token for workers includes the gossip keys.`,
 	return cmd
 }
 
-// tokenJSON is what `token create` prints as JSON.
+// tokenJSON is what `admin token create` prints as JSON.
 type tokenJSON struct {
 	Name    string    `json:"name"`
 	Token   string    `json:"token"`

@@ -17,7 +17,7 @@ import (
 func tlsCluster(t *testing.T) *cluster {
 	t.Helper()
 	w := newWorld(t, books)
-	if got := w.run("", "certs", "pki"); got.status != 0 {
+	if got := w.run("", "admin", "certs", "pki"); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
 	return w.cluster("--pki", "pki", "--share-store")
@@ -26,7 +26,7 @@ func tlsCluster(t *testing.T) *cluster {
 // token creates a token and writes it to a file.
 func (c *cluster) token(file string, args ...string) {
 	c.Helper()
-	got := c.ask(append([]string{"token", "create", "--pki", "pki"}, args...)...)
+	got := c.ask(append([]string{"admin", "token", "create", "--pki", "pki"}, args...)...)
 	if got.status != 0 || !strings.HasPrefix(got.stdout, identity.TokenPrefix) || strings.Count(got.stdout, "\n") != 1 {
 		c.Fatalf("%v: %+v", args, got)
 	}
@@ -77,7 +77,7 @@ func TestJoiningByToken(t *testing.T) {
 	c.want(c.run("", "worker", "--token", "worker.token", "--name", "another"), 2, "", "the token old expired at")
 
 	ready := func(w *pb.Worker) bool { return w.Name == name && w.State == pb.WorkerState_WORKER_STATE_READY }
-	if got := c.ask("ban", "--pki", "pki", name); got.status != 0 {
+	if got := c.ask("admin", "ban", "--pki", "pki", name); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
 	for slices.ContainsFunc(c.workers(), ready) && !t.Failed() {
@@ -86,7 +86,7 @@ func TestJoiningByToken(t *testing.T) {
 	if got := second.wait(); got.status != 1 || !strings.Contains(got.stderr, "banned") {
 		t.Errorf("a worker that was banned: %+v", got)
 	}
-	if got := c.ask("ban", "--pki", "pki", "anna"); got.status != 0 {
+	if got := c.ask("admin", "ban", "--pki", "pki", "anna"); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
 	c.want(c.run("", "list"), 1, "", "banned")
@@ -96,14 +96,14 @@ func TestJoiningByToken(t *testing.T) {
 
 func TestInvalidTokens(t *testing.T) {
 	w := newWorld(t, map[string]string{"text": "hello"})
-	w.want(w.run("", "token", "create"), 2, "", "--role is missing")
-	w.want(w.run("", "token", "create", "--role", "client"), 2, "", "--name is missing")
-	w.want(w.run("", "token", "create", "--role", "worker", "--ca", "pki"), 1, "", "pki", "no such file")
+	w.want(w.run("", "admin", "token", "create"), 2, "", "--role is missing")
+	w.want(w.run("", "admin", "token", "create", "--role", "client"), 2, "", "--name is missing")
+	w.want(w.run("", "admin", "token", "create", "--role", "worker", "--ca", "pki"), 1, "", "pki", "no such file")
 	w.want(w.run("", "login", "nowhere"), 2, "", "begins with mr1-")
 	w.want(w.run("", "login", "text"), 2, "", "begin with mr1-")
 	w.want(w.run("", "login", "mr1-AAAA"), 2, "", "was all of it copied")
 	w.want(w.run("", "worker", "--token", "mr1-AAAA"), 2, "", "was all of it copied")
-	w.want(w.run("", "token", "create", "--role", "worker", "--pki", "pki"), 2, "", "millrace certs pki")
+	w.want(w.run("", "admin", "token", "create", "--role", "worker", "--pki", "pki"), 2, "", "millrace admin certs pki")
 	cmd := w.command("config", "worker")
 	cmd.Env = append(cmd.Env, "MILLRACE_TOKEN=mr1-secret")
 	if got := w.finish(cmd); got.status != 0 || strings.Contains(got.stdout, "secret") || !strings.Contains(got.stdout, "***") {
@@ -125,13 +125,13 @@ func TestMistypedTokenIsNotPrinted(t *testing.T) {
 
 func TestARedirectedTokenIsPrivate(t *testing.T) {
 	w := newWorld(t, nil)
-	w.run("", "certs", "pki")
+	w.run("", "admin", "certs", "pki")
 	file, err := os.Create(filepath.Join(w.dir, "token"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer file.Close()
-	cmd := w.command("token", "create", "--ca", "pki", "--role", "worker")
+	cmd := w.command("admin", "token", "create", "--ca", "pki", "--role", "worker")
 	cmd.Stdout = file
 	w.want(w.finish(cmd), 0, "")
 	if info, _ := file.Stat(); info.Mode() != 0o600 {

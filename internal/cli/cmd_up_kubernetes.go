@@ -175,12 +175,12 @@ func manifestWarnings(o *upOptions, m kubernetes.Manifests) (text string) {
 func stepsAfterApply(o *upOptions, m kubernetes.Manifests) string {
 	if !m.Coordinator {
 		return fmt.Sprintf(`The pool waits for an operator's token. After kubectl apply, give it one:
-  millrace token create --role operator --name %[1]s | kubectl create secret generic %[1]s-login --from-file=token=/dev/stdin
+  millrace admin token create --role operator --name %[1]s | kubectl create secret generic %[1]s-login --from-file=token=/dev/stdin
 `, m.Name)
 	}
 	return fmt.Sprintf(`After kubectl apply, log in with:
   kubectl rollout status statefulset/%[1]s
   kubectl port-forward service/%[1]s 7400 >/dev/null 2>&1 &
-  kubectl exec %[1]s-0 -- millrace token create --role operator --name %[2]s | millrace login /dev/stdin --server localhost
+  kubectl exec %[1]s-0 -- millrace admin token create --role operator --name %[2]s | millrace login /dev/stdin --server localhost
 `, m.Name, shellQuoted(o.owner()))
 }

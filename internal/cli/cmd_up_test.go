@@ -35,7 +35,7 @@ func (w *world) asGuest(name, role string) *world {
 	w.Helper()
 	guest := *w
 	guest.env = []string{"XDG_STATE_HOME=" + w.TempDir()}
-	token := w.output(w.run("", "token", "create", "--role", role, "--name", name))
+	token := w.output(w.run("", "admin", "token", "create", "--role", role, "--name", name))
 	w.output(guest.run(token, "login", "/dev/stdin"))
 	return &guest
 }
@@ -146,7 +146,7 @@ func TestUpKeepsTheSavedLogin(t *testing.T) {
 	}
 	reaches := func(p *process, args ...string) {
 		t.Helper()
-		if got := guest.run("", append(args, "coordinators")...); !strings.Contains(got.stdout, p.facts["server"]) {
+		if got := guest.run("", append(args, "admin", "coordinators")...); !strings.Contains(got.stdout, p.facts["server"]) {
 			t.Errorf("%+v, want %s", got, p.facts["server"])
 		}
 	}
@@ -170,7 +170,7 @@ func TestCommandsReportACrashedCluster(t *testing.T) {
 	up.wait()
 	const down, lock = "your cluster script is down", "state/millrace/up/script/lock"
 	named := "--server=" + up.facts["server"]
-	for _, args := range [][]string{{"submit", "--command=cat", "a"}, {"coordinators"}, {"list", named}, {"worker"}} {
+	for _, args := range [][]string{{"submit", "--command=cat", "a"}, {"admin", "coordinators"}, {"list", named}, {"worker"}} {
 		w.want(w.run("", args...), 1, "", down, lock)
 	}
 

@@ -44,7 +44,7 @@ second Ctrl-C or SIGTERM stops it immediately.`
 const workerExample = `  # Join a coordinator on this machine
   millrace worker --data-root /data
 
-  # Join from another machine, with a token from millrace token create
+  # Join from another machine, with a token from millrace admin token create
   millrace worker --token mr1-MIID… --data-root /data
 
   # Join with your own certificate

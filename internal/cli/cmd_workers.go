@@ -17,7 +17,7 @@ import (
 
 func (a *app) workersCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "workers", Short: "List workers", SuggestFor: []string{"nodes", "status"},
+		Use: "workers", Short: "List workers, or cordon and drain them", SuggestFor: []string{"nodes", "status"},
 		Long: `List workers and their states. WHY explains a state other than ready. If a
 worker is disconnected and the other members find it dead, its batches are
 reassigned immediately.
@@ -31,9 +31,15 @@ reassigned immediately.
   unattached   is known to gossip, but never connected to this coordinator
 
 A second table lists the pools of millrace up, and why their workers wait.`,
-		Example: "  millrace workers\n  millrace workers --json |\n    jq -r '.workers[] | select(.state != \"WORKER_STATE_READY\").name'",
-		Args:    cobra.NoArgs,
+		Example: `  millrace workers
+  millrace workers cordon rack7-3     # give it no new batches
+  millrace workers uncordon rack7-3
+  millrace workers drain rack7-3      # let it finish its batches and exit
+  millrace workers --json |
+    jq -r '.workers[] | select(.state != "WORKER_STATE_READY").name'`,
+		Args: cobra.NoArgs,
 	}
+	cmd.AddCommand(a.cordonCommand(), a.uncordonCommand(), a.drainCommand())
 	kind, flags := &pb.WorkerKind{}, cmd.Flags()
 	wanted := flags.Bool("wanted", false, "print only the number of workers that the jobs could use now")
 	flags.StringToStringVarP(&kind.Labels, "label", "l", nil, "with --wanted: count workers that have this label, `name=value` (repeatable)")

@@ -40,36 +40,36 @@ func TestWantedWorkersHaveTheJobsLabels(t *testing.T) {
 
 func TestCordonAndUncordon(t *testing.T) {
 	c := bookCluster(t)
-	got := c.ask("cordon", "w1")
+	got := c.ask("workers", "cordon", "w1")
 	if got.status != 0 || !strings.Contains(got.stdout, "cordoned") {
 		t.Errorf("%+v", got)
 	}
 	id := c.submit("--command", "wc -w", "books/a.txt")
 	explained := &workpb.ExplainJobResponse{}
 	for len(explained.GetWaiting()) == 0 {
-		c.decode(c.output(c.ask("explain", "--json", id)), explained)
+		c.decode(c.output(c.ask("get", "--explain", "--json", id)), explained)
 	}
 	if got := c.ask("get", id); !strings.Contains(explained.GetWaiting()[0], "cordoned") || !strings.Contains(got.stdout, "cordoned") {
 		t.Errorf("explain prints %v, and get %+v", explained, got)
 	}
-	if got := c.ask("uncordon", "w1", "--json"); !strings.Contains(got.stdout, `"state": "WORKER_STATE_READY"`) {
+	if got := c.ask("workers", "uncordon", "w1", "--json"); !strings.Contains(got.stdout, `"state": "WORKER_STATE_READY"`) {
 		t.Errorf("%+v", got)
 	}
-	c.want(c.ask("watch", "-q", id), 0, "")
-	for _, args := range [][]string{{"cordon", "nobody"}, {"drain", "nobody"}} {
+	c.want(c.ask("get", "--watch", "-q", id), 0, "")
+	for _, args := range [][]string{{"workers", "cordon", "nobody"}, {"workers", "drain", "nobody"}} {
 		if got := c.ask(args...); got.status == 0 || !strings.Contains(got.stderr, "nobody") {
 			t.Errorf("%v: %+v", args, got)
 		}
 	}
-	c.want(c.ask("cordon"), 2, "", "--label")
-	c.want(c.ask("cordon", "--label", "rack=9"), 1, "", "no worker has the label rack=9")
+	c.want(c.ask("workers", "cordon"), 2, "", "--label")
+	c.want(c.ask("workers", "cordon", "--label", "rack=9"), 1, "", "no worker has the label rack=9")
 }
 
 func TestDrainByLabel(t *testing.T) {
 	c := newWorld(t, nil).cluster()
 	leaves := c.worker("w1", "--label", "rack=7")
 	c.worker("w2", "--label", "rack=8")
-	if got := c.ask("drain", "--label", "rack=7", "--within", "5s"); got.status != 0 || !strings.Contains(got.stdout, "w1") || strings.Contains(got.stdout, "w2") {
+	if got := c.ask("workers", "drain", "--label", "rack=7", "--within", "5s"); got.status != 0 || !strings.Contains(got.stdout, "w1") || strings.Contains(got.stdout, "w2") {
 		t.Errorf("%+v", got)
 	}
 	if got := leaves.wait(); got.status != 0 {

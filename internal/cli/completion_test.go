@@ -29,7 +29,7 @@ func TestJobsAndWorkersComplete(t *testing.T) {
 	c.worker("w1", "--label", "rack=7")
 	c.worker("w`reboot`") // bash would run it
 	done := c.submit("--name", "count", "--command", "wc", "books/a.txt")
-	c.want(c.ask("watch", "-q", done), 0, "")
+	c.want(c.ask("get", "--watch", "-q", done), 0, "")
 	live := c.submit("--name", "new\u202e", "--function", "missing", "books/a.txt")
 	c.output(c.ask("pause", live))
 	doneLine, liveLine := done+"\tdone count", live+"\tpaused new?"
@@ -37,10 +37,10 @@ func TestJobsAndWorkersComplete(t *testing.T) {
 		"cancel ": liveLine, "resume ": liveLine, "rm ": doneLine, "get " + done: doneLine, "dead drop " + live + " ": doneLine,
 		"submit job:" + done: "job:" + doneLine,
 	}
-	for _, command := range []string{"get", "watch", "result", "logs", "explain", "replay", "update", "dead list", "dead show", "dead export"} {
+	for _, command := range []string{"get", "get --watch", "result", "logs", "get --explain", "replay", "update", "dead list", "dead show", "dead export"} {
 		want[command+" "] = liveLine + "\n" + doneLine
 	}
-	for _, command := range []string{"drain", "cordon", "uncordon", "ban"} {
+	for _, command := range []string{"workers drain", "workers cordon", "workers uncordon", "admin ban"} {
 		want[command+" w"] = "w1\tready rack=7"
 	}
 	for line, want := range want {
@@ -62,12 +62,12 @@ func TestJobsAndWorkersComplete(t *testing.T) {
 func TestCompletionUsesCertificates(t *testing.T) {
 	c := tlsCluster(t)
 	c.token("eve.token", "--role", "operator", "--name", "eve")
-	c.output(c.ask("ban", "--pki", "pki", "anna"))
-	if got := completions(c.world, c.ask, "unban", "--pki", "pki", ""); got != "anna\tbanned" {
+	c.output(c.ask("admin", "ban", "--pki", "pki", "anna"))
+	if got := completions(c.world, c.ask, "admin", "unban", "--pki", "pki", ""); got != "anna\tbanned" {
 		t.Errorf("with --pki, got %q", got)
 	}
 	c.output(c.ask("login", "eve.token"))
-	if got := completions(c.world, func(args ...string) outcome { return c.run("", args...) }, "unban", ""); got != "anna\tbanned" {
+	if got := completions(c.world, func(args ...string) outcome { return c.run("", args...) }, "admin", "unban", ""); got != "anna\tbanned" {
 		t.Errorf("with a login, got %q", got)
 	}
 }

@@ -31,24 +31,24 @@ func fillStore(w *world, store string) []storedKind {
 	worker := c.worker("w1", "--slots", "1")
 	submit := func(status int, args ...string) string {
 		id := c.submit(append([]string{"--retries", "0", "--shell"}, args...)...)
-		if got := c.ask("watch", "-q", id); got.status != status {
+		if got := c.ask("get", "--watch", "-q", id); got.status != status {
 			w.Fatalf("%v: %+v", args, got)
 		}
 		return id
 	}
-	packed := submit(0, "--batch-files", "40", "--command", "cat; seq 10000", "in") // 1 MiB of log makes a snapshot
+	packed := submit(0, "--batch", "40files", "--command", "cat; seq 10000", "in") // 1 MiB of log makes a snapshot
 	plain := submit(0, "--command", "echo hello >&2; cat", "big.txt")
 	bad := submit(1, "--max-bad", "1", "--command", "! grep -q x", "long.txt")
 	exchanged := submit(1, "--partitions", "2", "--reducer", gated, "big.txt")
 	uploaded := submit(1, "--upload", "--command", gated, "big.txt")
-	listed := submit(1, "--batch-files", "600", "--command", halfGated, "in")
+	listed := submit(1, "--batch", "600files", "--command", halfGated, "in")
 	large := submit(1, "--command", gated+" # "+strings.Repeat("x", 70<<10), "long.txt")
 	for _, p := range []*process{worker, c.coordinator} {
 		p.signal(syscall.SIGTERM)
 		p.wait()
 	}
 	run := func(w *world, store string) outcome {
-		return w.run("", "run", "-q", "--store", store, "--key", "k", "--slots", "1", "--retries", "0", "--batch-files", "600", "--shell", "--command", halfGated, "in")
+		return w.run("", "run", "-q", "--store", store, "--key", "k", "--slots", "1", "--retries", "0", "--batch", "600files", "--shell", "--command", halfGated, "in")
 	}
 	w.want(run(w, store), 1, "", "exited with status 1")
 	w.write("mended", "")
@@ -139,7 +139,7 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 	intact := filepath.Join(t.TempDir(), "store")
 	kinds := fillStore(all, intact)
 	all.wantKnownKinds(intact, kinds)
-	if got := all.run("", "store", "check", intact); got.status != 0 {
+	if got := all.run("", "admin", "store", "check", intact); got.status != 0 {
 		t.Fatalf("the intact store: %+v", got)
 	}
 	for _, kind := range kinds {
@@ -168,7 +168,7 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 					if err := os.WriteFile(filepath.Join(store, object), changed, 0o600); err != nil {
 						t.Fatal(err)
 					}
-					if got := w.run("", "store", "check", store); got.status != 1 || !strings.Contains(got.stdout, unit+": ") {
+					if got := w.run("", "admin", "store", "check", store); got.status != 1 || !strings.Contains(got.stdout, unit+": ") {
 						t.Errorf("store check doesn't name %s: %+v", object, got)
 					}
 					got := kind.read(w, store)

@@ -178,6 +178,7 @@ func TestDocsNameExistingFlags(t *testing.T) {
 	named := regexp.MustCompile(`\bmillrace [^\n]*`)
 	flags := regexp.MustCompile(`(?:^|[\s` + "`" + `])--([a-z][a-z-]*)`)
 	root := docsApp(t).root()
+	root.InitDefaultHelpCmd()
 	for path, text := range pages(t) {
 		for _, line := range named.FindAllString(text, -1) {
 			line, _, _ = strings.Cut(line, " -- ") // the rest is for another program

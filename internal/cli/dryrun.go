@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"slices"
 	"strings"
 
@@ -43,9 +44,21 @@ func makeDryRun(job *newJob, o *runOptions) error {
 	if spec.Batch != nil {
 		spec.Batch.Partitions = 0 // they belong to the output
 	}
-	job.report = reportOptions{quiet: true, explain: job.report.explain}
+	job.report = reportOptions{quiet: true, explain: job.report.explain, web: job.report.web}
 	o.Key, o.IfChanged, o.Keep = "", "", 0
 	return nil
+}
+
+// dryRunHere is `submit --dry-run`. It needs no cluster, and sees the files of this machine.
+func (a *app) dryRunHere(ctx context.Context, job *newJob) error {
+	if job.Spec.GetIncremental() {
+		return usage("--dry-run runs on this machine, and can't read a cluster's bookmark: use --explain to see the new input")
+	}
+	o := &runOptions{dryRun: true}
+	if err := makeDryRun(job, o); err != nil {
+		return err
+	}
+	return a.run(ctx, job, o)
 }
 
 // printResults makes a stream, or a job with a webhook, print what it would write.

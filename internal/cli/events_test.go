@@ -62,7 +62,7 @@ func TestEventsOfAJob(t *testing.T) {
 	c.worker("w1")
 	job := []string{"--retries", "0", "--max-bad", "1", "--shell", "--command", `read x; echo "saw $x" >&2; [ $x = good ] && echo $x`, "?.txt"}
 	id := c.submit(job...)
-	for _, args := range [][]string{append([]string{"run"}, job...), append([]string{"submit", "--wait"}, job...), {"watch", id}, {"result", id}} {
+	for _, args := range [][]string{append([]string{"run"}, job...), append([]string{"submit", "--wait"}, job...), {"get", "--watch", id}, {"result", id}} {
 		got := c.ask(append(args, "--events", "events.jsonl", "--stats", "stats.json", "--dead-letters", "bad.jsonl")...)
 		events := c.events("events.jsonl")
 		if end := events.end(); got.status != 1 || end.GetError() != "" || end.GetJob().GetState() != pb.JobState_JOB_STATE_PARTIAL {
@@ -101,7 +101,7 @@ func TestEventsEndWithTheError(t *testing.T) {
 		{"run --command cat job:x", "INVALID", "use millrace submit"},
 		{"run --command cat a.txt -o o.txt", "CONFLICT", "add --overwrite"},
 		{"submit --server 127.0.0.1:1 --command cat a.txt", "UNAVAILABLE", "no coordinator answers"},
-		{"watch", "INVALID", "which job?"},
+		{"get --watch", "INVALID", "which job?"},
 	} {
 		args := slices.Insert(strings.Fields(test.args), 1, "--events", "events.jsonl")
 		got := w.run("", args...)
@@ -206,7 +206,7 @@ func TestARetryEmitsOnlyItsOwnProgramOutput(t *testing.T) {
 	c.worker("w1")
 	command := `w=$(cat "$(dirname "$MILLRACE_FILE")/word"); echo "$w" >&2; [ "$w" = second ]`
 	id := c.submit("--retries", "0", "--shell", "--command", command, "a.txt")
-	c.ask("watch", id)
+	c.ask("get", "--watch", id)
 	for !strings.Contains(c.ask("logs", id).stdout, "first") { // a slow worker stores it after the job's end
 	}
 	c.write("word", "second")

@@ -47,8 +47,8 @@ func TestManyFilesAreRetried(t *testing.T) {
 	c := manyFilesWorld(t).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
 	c.worker("w1")
 	submit := func(folder string) string {
-		id := c.submit("--max-bad", "1", "--retries", "0", "--batch-files", "200", "--command", c.script("picky.sh"), "--output", folder, "in")
-		c.want(c.ask("watch", id), 1, "", "1 bad record was set aside", "1050.txt")
+		id := c.submit("--max-bad", "1", "--retries", "0", "--batch", "200files", "--command", c.script("picky.sh"), "--output", folder, "in")
+		c.want(c.ask("get", "--watch", id), 1, "", "1 bad record was set aside", "1050.txt")
 		return id
 	}
 	id, other := submit("out"), submit("other")
@@ -73,9 +73,9 @@ func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	longtest.Skip(t)
 	c := manyFilesWorld(t).cluster("--store", "store")
 	first := c.worker("w1", "--slots", "1")
-	job := []string{"--retries", "0", "--batch-files", "600", "--command", c.script("picky.sh"), "in"}
+	job := []string{"--retries", "0", "--batch", "600files", "--command", c.script("picky.sh"), "in"}
 	id := c.submit(job...)
-	c.want(c.ask("watch", id), 1, "", "it breaks", "/in/10")
+	c.want(c.ask("get", "--watch", id), 1, "", "it breaks", "/in/10")
 	first.signal(syscall.SIGTERM) // it has cached the list
 	first.wait()
 	lists, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/*/files/*"))
@@ -85,7 +85,7 @@ func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	if err := os.Truncate(lists[0], 1000); err != nil {
 		t.Fatal(err)
 	}
-	if got := c.run("", "store", "check", "store"); got.status != 1 || !strings.Contains(got.stdout+got.stderr, "/files/") {
+	if got := c.run("", "admin", "store", "check", "store"); got.status != 1 || !strings.Contains(got.stdout+got.stderr, "/files/") {
 		t.Errorf("the check says %+v", got)
 	}
 	c.write("broken", "none\n")
@@ -117,8 +117,8 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 	}).cluster("--store", "store")
 	first := c.worker("w1")
 	id, other := c.submit("job.yaml"), c.submit("job.yaml")
-	c.want(c.ask("watch", id), 1, "", "exited with status 1")
-	c.want(c.ask("watch", other), 1, "", "exited with status 1")
+	c.want(c.ask("get", "--watch", id), 1, "", "exited with status 1")
+	c.want(c.ask("get", "--watch", other), 1, "", "exited with status 1")
 	c.write("fixed", "")
 	c.want(c.ask("retry", "-q", id), 0, "")
 	c.want(c.ask("result", "-q", id), 0, "600000\n")
@@ -137,7 +137,7 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := c.run("", "store", "check", "store"); got.status != 1 || !strings.Contains(got.stdout+got.stderr, "/overflow-") {
+	if got := c.run("", "admin", "store", "check", "store"); got.status != 1 || !strings.Contains(got.stdout+got.stderr, "/overflow-") {
 		t.Errorf("the check says %+v", got)
 	}
 	c.worker("w2")

@@ -104,9 +104,9 @@ func TestNumbersForPeople(t *testing.T) {
 func TestTimesBelowNothing(t *testing.T) {
 	w := newWorld(t, books)
 	for _, args := range [][]string{
-		{"drain", "--within", "-5s", "w1"},
+		{"workers", "drain", "--within", "-5s", "w1"},
 		{"submit", "--keep", "-5s", "--command", "wc", "books"},
-		{"certs", "pki", "--valid", "0s"},
+		{"admin", "certs", "pki", "--valid", "0s"},
 		{"worker", "--drain-within", "-5s"},
 	} {
 		w.want(w.run("", args...), 2, "", "too short")

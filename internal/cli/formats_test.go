@@ -13,7 +13,7 @@ func TestOneRuleFindsTheFormat(t *testing.T) {
 	w.want(w.run("Oslo;5.0\nRome;9.5\n", "run", "--sql", count+"input", "-"), 0, "n\n2\n", "is lines", "--format csv")
 	w.want(w.run(table, "run", "--follow", "--sql", "SELECT v FROM input", "-"), 0, "v\n10\n")
 	w.want(w.run("", "run", "--sql", "SELECT max(line) AS line FROM input, 'a.dat'", "app.1"), 0, "line\n\"2,c,d\"\n", "app.1 is lines", "--format csv", "a.dat.format=lines")
-	w.want(w.run(table, "run", "--batch-records", "1", "--command", "wc -l", "-"), 0, "1\n1\n") // a program gets no header
+	w.want(w.run(table, "run", "--batch", "1", "--command", "wc -l", "-"), 0, "1\n1\n") // a program gets no header
 }
 
 func TestNoFileIsTakenForSomethingElse(t *testing.T) {

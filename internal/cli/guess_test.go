@@ -35,9 +35,9 @@ func TestATimeWithAZoneKeepsItsInstant(t *testing.T) {
 func TestALateDateShowsTheOrderOfAllColumns(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": late("note,a,b\n", wide+",01/02/2026,01/03/2026\n", "end,01/02/2026,01/15/2026")})
-	w.want(w.run("", "run", "--batches", "3", "--sql", "SELECT max(a) AS a, min(b) AS b FROM input", "a.csv"), 0, "a,b\n2026-01-02,2026-01-03\n",
+	w.want(w.run("", "run", "--batch", "1/3", "--sql", "SELECT max(a) AS a, min(b) AS b FROM input", "a.csv"), 0, "a,b\n2026-01-02,2026-01-03\n",
 		`column b has "01/15/2026" in a.csv, so its format is %m/%d/%Y; --csv-date-format %m/%d/%Y avoids`)
-	w.want(w.run("", "run", "--batches", "3", "--sql", "SELECT b FROM input WHERE note = 'end'", "a.csv"), 1, "", "use --csv-date-format %m/%d/%Y")
+	w.want(w.run("", "run", "--batch", "1/3", "--sql", "SELECT b FROM input WHERE note = 'end'", "a.csv"), 1, "", "use --csv-date-format %m/%d/%Y")
 }
 
 func TestDroppedNanosecondsAreNotedOnce(t *testing.T) {

@@ -24,21 +24,23 @@ type flagGroup struct {
 // fields. Flags that a group lists by name are left out.
 const otherLimits = "limits.*"
 
-// runGroups are the sections of flags in `run --help`. The most commonly used sections come first.
+// runGroups are the sections of flags in `run --help`. The other flags of a job are in helpTopics.
 var runGroups = []flagGroup{
-	{"Process the input", append(jobflags.Processors, "table", "table-option")},
-	{"Write the result", []string{"output", "output-format", "unordered", "keep-order", "overwrite", "append", "output-name", "skip-existing", "partition-by", "overwrite-partitions", "single", "compression", "row-group-size"}},
-	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "hidden", "incremental", "time-zone", "record-start", "max-record"}},
-	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "key", "temporary-key", ifChangedFlag, "keep", "store"}},
-	{"Inspect the job", []string{"explain", "dry-run", "web", reportFlag, "stats", "events", "quiet", "name", "help"}},
-	{"Run a program (--command)", []string{"each-line", "tag", "shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
-	{"Call a Python function (--python)", []string{"python-arg", "threads", "python-batches", "size", "python-format", "python-interpreter"}},
-	{"Use other machines", []string{"ssh", "upload-file", "exchange-port"}},
-	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
-	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "cpus", "gpus", "gpu-devices", "rate", "max-memory", "concurrency",
-		"batches", "batch-records", "batch-bytes", "batch-files", "partitions", "speculate", "delay"}},
-	{"Set the CSV dialect (detected by default)", []string{"csv-delimiter", "csv-header", "csv-skip", "csv-quote", "csv-escape", "csv-comment",
-		"csv-null", "csv-null-padding", "csv-decimal", "csv-thousands", "csv-date-format", "csv-timestamp-format", "csv-strict"}},
+	{"Process the input", []string{"sql", "command", "python", "table"}},
+	{"Read the input", []string{"format", "types", "incremental", "follow"}},
+	{"Write the result", []string{"output", "output-format", "overwrite", "append", "partition-by", "output-name", "skip-existing"}},
+	{"Run programs and functions", []string{"concurrency", "rate", "each-line", "shell", "ok-exit", "env", "python-batches", "batch-size", "ssh"}},
+	{"Handle failures", []string{"max-bad", "allow-bad", "retries", otherLimits, "key"}},
+	{"Inspect the job", []string{"explain", "dry-run", "web", "quiet", "help"}},
+}
+
+// allRunGroups returns the sections of `run --help` and of all help topics. They have each flag of `run` once.
+func allRunGroups() []flagGroup {
+	groups := slices.Clone(runGroups)
+	for _, topic := range helpTopics {
+		groups = append(groups, topic.groups...)
+	}
+	return groups
 }
 
 // usageTemplate returns cobra's usage template, changed to wrap flag descriptions at helpWidth.
@@ -47,29 +49,35 @@ func usageTemplate(cmd *cobra.Command) string {
 	return strings.ReplaceAll(cmd.UsageTemplate(), "FlagUsages ", wrapped+" ")
 }
 
-// groupFlags makes cmd's help list its flags in the given sections.
-func groupFlags(cmd *cobra.Command, groups []flagGroup) {
+// groupFlags makes cmd's help list its flags in the given sections. The help ends with the given texts.
+func groupFlags(cmd *cobra.Command, groups []flagGroup, end ...string) {
 	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
-		to := cmd.OutOrStderr()
-		fmt.Fprintf(to, "Usage:\n  %s\n\nExamples:\n%s\n", cmd.UseLine(), cmd.Example)
-		for _, group := range groups {
-			if flags := groupOf(cmd, group.names(groups)); flags.HasFlags() {
-				fmt.Fprintf(to, "\n%s:\n%s", group.title, flags.FlagUsagesWrapped(helpWidth))
-			}
-		}
-		_, err := fmt.Fprintf(to, "\nGlobal Flags:\n%s", cmd.InheritedFlags().FlagUsagesWrapped(helpWidth))
+		_, err := fmt.Fprintf(cmd.OutOrStderr(), "Usage:\n  %s\n\nExamples:\n%s\n%s\nGlobal Flags:\n%s%s", cmd.UseLine(), cmd.Example,
+			flagSections(cmd, groups), cmd.InheritedFlags().FlagUsagesWrapped(helpWidth), strings.Join(end, ""))
 		return err
 	})
 }
 
+// flagSections returns the help for those flags of the groups that cmd has. Each section follows an empty line.
+func flagSections(cmd *cobra.Command, groups []flagGroup) string {
+	var b strings.Builder
+	for _, group := range groups {
+		if flags := groupOf(cmd, group.names()); flags.HasAvailableFlags() {
+			fmt.Fprintf(&b, "\n%s:\n%s", group.title, flags.FlagUsagesWrapped(helpWidth))
+		}
+	}
+	return b.String()
+}
+
 // names returns the names of g's flags. It expands the placeholder otherLimits into the flags for a
 // job's limits.* fields. The expansion skips flags that any group already lists by name.
-func (g flagGroup) names(all []flagGroup) []string {
+func (g flagGroup) names() []string {
 	at := slices.Index(g.flags, otherLimits)
 	if at < 0 {
 		return g.flags
 	}
 	var limits []string
+	all := allRunGroups()
 	for _, flag := range jobflags.Fields() {
 		named := slices.ContainsFunc(all, func(g flagGroup) bool { return slices.Contains(g.flags, flag.Flag) })
 		if strings.HasPrefix(flag.Path, "limits.") && !named {

@@ -62,6 +62,13 @@ var commonFlags = map[string][]commonFlag{
 		{"upload", "upload files that the workers can't see"},
 		serverInBrief,
 	}, jobFlagsInBrief),
+	"millrace get": {
+		{"watch", "show the job's progress until it ends"},
+		{"explain", "show the job's plan, and why it is waiting"},
+		{"leases", "list the running batches"},
+		{"store", "the --store of the run"},
+		serverInBrief, jsonInBrief,
+	},
 	"millrace retry": {
 		{"timeout", "stop a run or call after this time, as in 30s"},
 		{"max-bad", "set up to this many bad records aside"},
@@ -109,7 +116,7 @@ var commonFlags = map[string][]commonFlag{
 
 // commonCommands are the commands that millrace -h shows.
 var commonCommands = []string{
-	"run", "describe", "check", "up", "coordinator", "worker", "submit", "list", "get", "watch", "result", "logs", "retry", "cancel", "workers", "top",
+	"run", "describe", "check", "list", "get", "retry", "logs", "result", "cancel", "up", "submit", "top", "workers", "coordinator", "worker",
 }
 
 // addShortHelp makes -h print a short help for every command whose full help has more than
@@ -133,7 +140,7 @@ func shortHelp(cmd *cobra.Command) string {
 	var line, tail string
 	if cmd.HasParent() {
 		line = cmd.UseLine()
-		tail = fmt.Sprintf("Common flags:\n%s\nFor details and all flags, run: %s --help\n", briefFlags(cmd), cmd.CommandPath())
+		tail = fmt.Sprintf("Common flags:\n%s\nFor details and more flags, run: %s --help\n", briefFlags(cmd), cmd.CommandPath())
 	} else {
 		line = "millrace COMMAND [flags]"
 		tail = fmt.Sprintf("Common commands:\n%s\nFor all commands, run: millrace --help\nFor one command, run: millrace COMMAND -h\n", briefCommands(cmd))

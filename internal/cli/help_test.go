@@ -18,13 +18,13 @@ func TestEveryFlagIsInOneGroup(t *testing.T) {
 		cmd    *cobra.Command
 		groups []flagGroup
 	}{
-		{a.runCommand(), runGroups}, {a.submitCommand(), submitGroups()},
+		{a.runCommand(), allRunGroups()},
 		{a.coordinatorCommand(), coordinatorGroups}, {a.workerCommand(), workerGroups},
 	} {
 		of.cmd.InitDefaultHelpFlag()
 		var grouped, all []string
 		for _, group := range of.groups {
-			grouped = append(grouped, group.names(of.groups)...)
+			grouped = append(grouped, group.names()...)
 		}
 		of.cmd.Flags().VisitAll(func(f *pflag.Flag) { all = append(all, f.Name) })
 		slices.Sort(grouped)
@@ -32,6 +32,59 @@ func TestEveryFlagIsInOneGroup(t *testing.T) {
 		if !slices.Equal(grouped, all) {
 			t.Errorf("%s groups\n%v, and has\n%v", of.cmd.Name(), grouped, all)
 		}
+	}
+}
+
+func TestSubmitTakesTheFlagsOfRun(t *testing.T) {
+	a := docsApp(t)
+	run, submit := a.runCommand(), a.submitCommand()
+	var onlyInRun []string
+	run.Flags().VisitAll(func(f *pflag.Flag) {
+		if submit.Flag(f.Name) == nil {
+			onlyInRun = append(onlyInRun, f.Name)
+		}
+	})
+	if slices.Sort(onlyInRun); !slices.Equal(onlyInRun, []string{"exchange-port", "gpu-devices", "slots", "ssh", "store"}) {
+		t.Errorf("submit lacks %v", onlyInRun)
+	}
+	help := submit.UsageString()
+	submit.Flags().VisitAll(func(f *pflag.Flag) {
+		if run.Flag(f.Name) == nil && !strings.Contains(help, "--"+f.Name+" ") {
+			t.Errorf("submit --help lacks --%s", f.Name)
+		}
+	})
+}
+
+func TestHelpTopics(t *testing.T) {
+	w := newWorld(t, nil)
+	root := docsApp(t).root()
+	for _, topic := range append(slices.Clone(helpTopics), helpTopic{name: allFlagsTopic}) {
+		if cmd, _, _ := root.Find([]string{topic.name}); cmd != root {
+			t.Errorf("the topic %s hides a command", topic.name)
+		}
+		for line := range strings.SplitSeq(topicText(root, topic.name), "\n") {
+			if utf8.RuneCountInString(line) > helpWidth {
+				t.Errorf("%s: too wide: %s", topic.name, line)
+			}
+		}
+	}
+	if got := w.run("", "help", "csv"); got.status != 0 || !strings.Contains(got.stdout, "--csv-quote") {
+		t.Errorf("%+v", got)
+	}
+	w.want(w.run("", "help", "rum"), 2, "", "did you mean rm or run?")
+}
+
+func TestManPageHasEveryCommandAndFlag(t *testing.T) {
+	page := strings.ReplaceAll(newWorld(t, nil).run("", "help", "--man").stdout, `\-`, "-")
+	for _, cmd := range allCommands(docsApp(t).root()) {
+		if !cmd.Hidden && !strings.Contains(page, `.SS \&`+cmd.CommandPath()) {
+			t.Errorf("%s is missing", cmd.CommandPath())
+		}
+		cmd.Flags().VisitAll(func(f *pflag.Flag) {
+			if !f.Hidden && !strings.Contains(page, "--"+f.Name+" ") && !strings.Contains(page, "--"+f.Name+`\fR`) {
+				t.Errorf("%s --%s is missing", cmd.CommandPath(), f.Name)
+			}
+		})
 	}
 }
 
@@ -68,7 +121,7 @@ func TestShortHelp(t *testing.T) {
 		t.Errorf("run -h prints:\n%s", short)
 	}
 	for _, args := range [][]string{{"run", "--help"}, {"help", "run"}} {
-		if full := w.run("", args...).stdout; !strings.Contains(full, "--csv-quote") {
+		if full := w.run("", args...).stdout; !strings.Contains(full, "--partition-by") || !strings.Contains(full, "millrace help TOPIC") {
 			t.Errorf("%v prints:\n%s", args, full)
 		}
 	}

@@ -52,7 +52,7 @@ def f(x):
     while x == "b" and not os.path.exists("seen"): time.sleep(0.01)
     return "row " + x
 `})
-	w.wantWhileRunning([]string{"run", "--batch-records", "1", "--columns", "line VARCHAR", "--python", "f.py:f", "n.txt"}, "hello b\n", "row a\n")
+	w.wantWhileRunning([]string{"run", "--batch", "1", "--columns", "line VARCHAR", "--python", "f.py:f", "n.txt"}, "hello b\n", "row a\n")
 }
 
 func TestTheErrorRepeatsLittleOfTheOutput(t *testing.T) {

@@ -17,5 +17,5 @@ func TestMaxBadIsAShareOfAllRecords(t *testing.T) {
 	}
 	w.want(count("10%", "tenth.csv"), 0, "n\n90\n", "100 records")
 	w.want(count("9.9%", "tenth.csv"), 1, "", "10 records are bad, but --max-bad allows 9.9%")
-	w.want(count("1%", "early.csv", "--batches", "20"), 0, "n\n152000\n")
+	w.want(count("1%", "early.csv", "--batch", "1/20"), 0, "n\n152000\n")
 }

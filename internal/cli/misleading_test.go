@@ -20,7 +20,7 @@ func TestQueriesAsArguments(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "n\n1\n2\n", "wrong.sql": "-- all of m\nSELECT n,\n  m\nFROM input;\n"})
 	w.want(w.run("", "run", "-- a = comment\nSELECT sum(n) AS s FROM 'a.csv'"), 0, "s\n3\n")
 	w.want(w.run("", "run", "wrong.sql", "a.csv"), 1, "", "wrong.sql:3:3: Binder Error")
-	w.want(w.run("", "explain", "wrong.sql", "a.csv"), 2, "", "millrace run --explain")
+	w.want(w.run("", "get", "--explain", "wrong.sql", "a.csv"), 2, "", "millrace run --explain")
 	w.want(w.run("", "FROM 'a.csv'"), 2, "", "millrace run QUERY")
 }
 

@@ -59,9 +59,9 @@ func TestQueriesNameFiles(t *testing.T) {
 		query, duckdb string
 		args          []string
 	}{
-		{query: salesByLand, args: []string{"--batches", "3"}},
+		{query: salesByLand, args: []string{"--batch", "1/3"}},
 		{query: `SELECT count(*) AS n, max(rate) AS r FROM read_json('rates.dat') FULL JOIN"customers.csv"USING (country)`},
-		{query: salesByLand, args: []string{"--partitions", "3", "--batch-records", "50"}},
+		{query: salesByLand, args: []string{"--partitions", "3", "--batch", "50"}},
 		{query: `PIVOT (FROM 'customers.csv' JOIN 'lands/b.csv' USING (country)) ON name USING sum(id)`},
 		{
 			query: `WITH o AS (FROM o WHERE n > 9) SELECT year, count(*) AS k FROM o JOIN c USING (id) GROUP BY ALL ORDER BY ALL`, args: []string{"--table", "o=orders", "--table", "c=customers.csv", "--table", "unused=missing"},

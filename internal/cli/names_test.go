@@ -25,7 +25,7 @@ func TestNamesAndClocks(t *testing.T) {
 		{"i.csv", "SELECT h FROM input ORDER BY to_days(d::INT) + to_hours(h)", "h\n0\n1\n30\n50\n", ""},
 		{"t.csv", "WITH RECURSIVE r(n) AS (SELECT 1 UNION SELECT a + 1 FROM r, input WHERE a = n) SELECT max(n) AS n FROM r", "n\n8\n", ""},
 	} {
-		w.want(w.run("", "run", "--batches", "3", "--partitions", "2", "--sql", c.query, c.input), 0, c.want, c.note)
+		w.want(w.run("", "run", "--batch", "1/3", "--partitions", "2", "--sql", c.query, c.input), 0, c.want, c.note)
 	}
 }
 
@@ -43,7 +43,7 @@ func TestInternalNames(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "file_index,filename_1,d\n1,x,1\n1,y,2\n"})
 	w.want(w.run("", "run", "-q", "--sql", "FROM input", "a.csv", "--partition-by", "d", "--output-format", "parquet", "-o", "o[1]"), 0, "")
-	w.want(w.run("", "run", "-q", "--batches", "1", "--sql", "SELECT *, filename[6:8] AS f FROM input", "o[1]"), 0, "file_index,filename_1,d,f\n1,x,1,d=1\n1,y,2,d=2\n")
+	w.want(w.run("", "run", "-q", "--batch", "1/1", "--sql", "SELECT *, filename[6:8] AS f FROM input", "o[1]"), 0, "file_index,filename_1,d,f\n1,x,1,d=1\n1,y,2,d=2\n")
 	w.want(w.run("__time,__window\n2026-01-01 10:00:01,5\n2026-01-01 10:00:02,7\n", "run", "-q", "--follow", "--format", "csv", "--output-format", "csv",
 		"--sql", "SELECT median(__window) AS m FROM input GROUP BY time_bucket(INTERVAL 1 HOUR, __time, current_date::TIMESTAMP)", "-"), 0, "m\n6.0\n")
 }

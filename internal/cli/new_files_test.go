@@ -35,7 +35,7 @@ func TestNewRecordsAreReadOnce(t *testing.T) {
 	}
 	for name, job := range map[string]string{
 		"query":   `"SELECT k FROM 'in/*'"`,
-		"program": `--batch-records 1 --command 'sed -n "1d; s/,.*//p"' in`,
+		"program": `--batch 1 --command 'sed -n "1d; s/,.*//p"' in`,
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, nil)
@@ -52,7 +52,7 @@ func TestNewRecordsAreReadOnce(t *testing.T) {
 
 func TestInputMayGrowWhileItIsRead(t *testing.T) {
 	w := newWorld(t, map[string]string{"log": "a\nb\n"})
-	args := w.words(`run --incremental --key k --slots 1 --batch-records 1 --shell --command 'read x; echo $x; echo $x$x >>log' log`)
+	args := w.words(`run --incremental --key k --slots 1 --batch 1 --shell --command 'read x; echo $x; echo $x$x >>log' log`)
 	w.want(w.run("", args...), 0, "a\nb\n")
 	w.want(w.run("", args...), 0, "aa\nbb\n")
 }
@@ -109,7 +109,7 @@ func TestNotesAboutNewFiles(t *testing.T) {
 
 func TestRecordThatGrowsAfterItWasReadIsAChange(t *testing.T) {
 	w := newWorld(t, nil)
-	args := w.words("run --incremental --key k --batch-records 1 --command cat in")
+	args := w.words("run --incremental --key k --batch 1 --command cat in")
 	w.change("printf a >in/log; old in/log")
 	w.want(w.run("", args...), 0, "a")
 	w.change("echo b >>in/log")
@@ -118,7 +118,7 @@ func TestRecordThatGrowsAfterItWasReadIsAChange(t *testing.T) {
 
 func TestASkippedFileCanGrow(t *testing.T) {
 	w := newWorld(t, map[string]string{"in/log": "a\n"})
-	const command = "run --incremental --if-changed skip --key k --batch-records 1 --command cat in"
+	const command = "run --incremental --if-changed skip --key k --batch 1 --command cat in"
 	w.want(w.line(command), 0, "a\n")
 	w.write("in/log", "b\nc")
 	w.want(w.line(command), 0, "", "skipped 1 file")
@@ -130,7 +130,7 @@ func TestADecompressedFileIsAChange(t *testing.T) {
 	for choice, want := range map[string]string{"skip": "", "add": "a\n"} {
 		t.Run(choice, func(t *testing.T) {
 			w := newWorld(t, nil)
-			const command = "run --incremental --key k --batch-records 1 --command cat in"
+			const command = "run --incremental --key k --batch 1 --command cat in"
 			w.change("echo a | gzip >in/log.gz")
 			w.want(w.line(command), 0, "a\n")
 			for _, change := range []string{"gunzip in/log.gz", ":", "gzip -1 in/log", "gunzip in/log.gz"} {

@@ -63,7 +63,7 @@ func TestOptionsOfAStreamApplyOrAreRefused(t *testing.T) {
 	}
 	w.want(run("--late 1m"), 1, "", "--late", "time window")
 	w.want(w.run("", "run", "--follow", "--dry-run", "--late", "1m", "SELECT DISTINCT ON (y) * FROM input", "d.csv"), 1, "", "ORDER BY ts")
-	w.want(run("--batch-bytes 1MB"), 2, "", "--batch-bytes", "not streams")
+	w.want(run("--batch 1MB"), 2, "", "--batch", "not streams")
 	w.want(run("--results final"), 1, "", "--results", "groups records")
 	w.want(run("-o text/ --compression snappy"), 1, "", "for Parquet output")
 	w.want(run("-o o/ --output-format parquet --compression zstd --row-group-size 1"), 0, "")

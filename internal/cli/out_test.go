@@ -219,7 +219,7 @@ func TestAReplayPrintsOut(t *testing.T) {
 	replay := func(batch, want string, args ...string) {
 		t.Helper()
 		id := c.submit(append([]string{"--shell", "-o", "out", "--output-name", "{stem}.x", "--skip-existing"}, args...)...)
-		c.want(c.ask("watch", "-q", id), 0, "")
+		c.want(c.ask("get", "--watch", "-q", id), 0, "")
 		c.want(c.ask("replay", id, batch), 0, want)
 	}
 	replay("in/x/a.txt", "a a.x\n", "--command", "echo {stem} {out/} >{out}", "in/x/a.txt")

@@ -57,7 +57,7 @@ func TestEachValueGetsOneFileInSourceOrder(t *testing.T) {
 		want[folder] += fmt.Sprintln(id)
 	}
 	w := newWorld(t, map[string]string{"a.csv": strings.Join(rows, ""), "out/country=AT/year=2020/old.csv": "old", "out/country=US/old.csv": "old"})
-	for _, more := range []string{"--batches=5", "--batches=3 --partitions=7"} {
+	for _, more := range []string{"--batch=1/5", "--batch=1/3 --partitions=7"} {
 		args := []string{"run", "--sql", "FROM input", "a.csv", "-o", "out", "--overwrite", "--partition-by", "Country, year"}
 		w.want(w.run("", append(args, strings.Fields(more)...)...), 0, "", "wrote 15 files")
 		w.wantPartitions("out", want)
@@ -89,7 +89,7 @@ func TestOddValuesAreReadBack(t *testing.T) {
 	}
 	defer db.Close()
 	for _, format := range []string{"csv", "json", "parquet", "arrow"} {
-		w.want(w.run("", "run", "-q", "--sql", "SELECT "+value+" AS k, n FROM input", "a.csv", "--batches=2", "--partitions=3",
+		w.want(w.run("", "run", "-q", "--sql", "SELECT "+value+" AS k, n FROM input", "a.csv", "--batch=1/2", "--partitions=3",
 			"-o", format, "--output-format", format, "--partition-by", "k"), 0, "")
 		if got := slices.Sorted(maps.Keys(w.partitions(format))); !slices.Equal(got, folders) {
 			t.Errorf("%s: the folders are %q, want %q", format, got, folders)
@@ -129,7 +129,7 @@ func TestPartitionsOfEveryKindOfResult(t *testing.T) {
 		{[]string{"--sql=" + odd}, map[string]string{"k=a": "e,h,b,i,h_1\nx,42535295865117307932921825928971026432,101,1 month,1\n"}},
 	} {
 		out := fmt.Sprint("out", i)
-		w.want(w.run("", append([]string{"run", "-q", "a.csv", "--batches=3", "-o", out, "--partition-by=k"}, test.args...)...), 0, "")
+		w.want(w.run("", append([]string{"run", "-q", "a.csv", "--batch=1/3", "-o", out, "--partition-by=k"}, test.args...)...), 0, "")
 		w.wantPartitions(out, test.want)
 	}
 }
@@ -166,7 +166,7 @@ func TestARetryWritesAllPartitions(t *testing.T) {
 		}
 	}
 	id := c.submit("job.yaml")
-	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
+	c.want(c.ask("get", "--watch", id), 1, "", "2 bad records were set aside")
 	c.write("broken", "none\n")
 	c.wantPartitions("out", first)
 	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; the job's earlier output in "+filepath.Join(c.dir, "out")+" was replaced\n")

@@ -84,10 +84,10 @@ func TestCommandsFindARun(t *testing.T) {
 			w.shows(run("get "+id), 0, "partial", "key       k", "millrace retry "+id+store)
 			w.shows(run("logs "+id), 0, "saw a")
 			w.shows(run("dead export "+id), 0, "b\n")
-			w.shows(run("explain "+id), 0, "s.sh")
+			w.shows(run("get --explain "+id), 0, "s.sh")
 			w.shows(run("report -o - "+id), 0, "saw b")
 			w.want(run("result "+id), 1, "a\n")
-			w.want(run("watch "+id), 1, "", "dead list "+id+store)
+			w.want(run("get --watch "+id), 1, "", "dead list "+id+store)
 			w.shows(w.run("", append(w.words("__complete retry"+store), "")...), 0, id)
 			w.want(run("retry --command cat"), 2, "", "start a new job")
 			w.want(run("retry --timeout -1s"), 2, "", "--timeout is -1s")
@@ -162,7 +162,7 @@ func TestWatchSeesARunKilled(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.release("started")
-	watch := w.command("watch", "--json", w.listed()[0])
+	watch := w.command("get", "--watch", "--json", w.listed()[0])
 	states, err := watch.StdoutPipe()
 	if err = cmp.Or(err, watch.Start()); err != nil {
 		t.Fatal(err)

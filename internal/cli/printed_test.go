@@ -42,7 +42,7 @@ func TestASweepGrows(t *testing.T) {
 func TestEachKindOfItemHasTags(t *testing.T) {
 	w := newWorld(t, simulations)
 	w.want(w.runProgram("sh csv.sh", "--tag", ":::", "1", ":::", "s"), 0, "1 s\tid,score\n1 s\t007,1.50\n")
-	w.want(w.runProgram("cat", "--tag", "--batches", "1", "a.txt", "b.txt"), 0, "a.txt\tx\na.txt\ty\nb.txt\tz")
+	w.want(w.runProgram("cat", "--tag", "--batch", "1/1", "a.txt", "b.txt"), 0, "a.txt\tx\na.txt\ty\nb.txt\tz")
 	for _, c := range []struct{ command, flag, file, want string }{
 		{"cat", "--each-line=false", "b.txt", "filename,line\nb.txt,z\n"},
 		{"cat {}", "--each-line=false", "b.txt", "filename,line\nb.txt,z\n"},
@@ -53,7 +53,7 @@ func TestEachKindOfItemHasTags(t *testing.T) {
 		w.want(w.runProgram(c.command, "--tag", "--output-format", "csv", c.flag, c.file), 0, c.want)
 	}
 	w.want(w.runProgram("cat", "--tag", "-"), 2, "", "--tag needs a file or values")
-	w.want(w.runProgram("cat", "--tag", "--batch-files", "2", "a.txt"), 2, "", "leave out --batch-files")
+	w.want(w.runProgram("cat", "--tag", "--batch", "2files", "a.txt"), 2, "", "leave out --batch")
 }
 
 func TestAFilterCombinesNoRuns(t *testing.T) {

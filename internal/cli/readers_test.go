@@ -42,7 +42,7 @@ func TestReaderFunctionsGiveDuckDBsAnswer(t *testing.T) {
 	} {
 		w.want(w.run("", "run", "--sql", query), 0, answer(query))
 	}
-	w.want(w.run("", "run", "--batches", "3", "--partitions", "2", "FROM range(2)"), 0, "range\n0\n1\n")
+	w.want(w.run("", "run", "--batch", "1/3", "--partitions", "2", "FROM range(2)"), 0, "range\n0\n1\n")
 	w.want(w.run("", "run", "SELECT count(*) AS n FROM 'orders'"), 0, "n\n300\n")
 	w.want(w.run("", "run", "--table", "t=bare.csv", "--partitions", "2", "SELECT EXISTS(SELECT EXISTS(FROM main.t))"), 0,
 		"EXISTS(SELECT EXISTS(SELECT * FROM main.t))\ntrue\n")
@@ -65,9 +65,9 @@ func TestMacrosAndViewsAreSplit(t *testing.T) {
 		"PIVOT late ON id USING sum(n) GROUP BY year",
 	} {
 		defined := strings.ReplaceAll(definitions, "CREATE", "CREATE OR REPLACE")
-		w.want(w.run("", "run", "--batches", "3", definitions+query), 0, answer(defined+query))
+		w.want(w.run("", "run", "--batch", "1/3", definitions+query), 0, answer(defined+query))
 	}
-	if got := w.run("", "run", "--explain", "--batches", "3", definitions+"SELECT mean(n) FROM late"); !strings.Contains(got.stdout, "partial results are merged") {
+	if got := w.run("", "run", "--explain", "--batch", "1/3", definitions+"SELECT mean(n) FROM late"); !strings.Contains(got.stdout, "partial results are merged") {
 		t.Errorf("the aggregate in the macro is not split: %+v", got)
 	}
 }

@@ -160,7 +160,7 @@ func TestACommitThatMayNotDeleteIsFinishedLater(t *testing.T) {
 			write()
 		}
 		overwrite := func() {
-			w.want(w.run("", "run", "SELECT 'x' k, 'x' v", "--output-format=json", "--retries=0", "--overwrite", "-o", out), 1, "", "millrace finish "+out)
+			w.want(w.run("", "run", "SELECT 'x' k, 'x' v", "--output-format=json", "--retries=0", "--overwrite", "-o", out), 1, "", "millrace admin finish "+out)
 		}
 		run := w.repairs("--store s --key k --single -o " + out)
 		run("bc", 1)
@@ -169,8 +169,8 @@ func TestACommitThatMayNotDeleteIsFinishedLater(t *testing.T) {
 		w.wantValues(out, "abc")
 
 		denied(overwrite)
-		w.want(w.run("", "run", "FROM '"+out+"/*.jsonl'"), 1, "", "millrace finish "+out)
-		w.output(w.run("", "finish", out))
+		w.want(w.run("", "run", "FROM '"+out+"/*.jsonl'"), 1, "", "millrace admin finish "+out)
+		w.output(w.run("", "admin", "finish", out))
 		w.wantValues(out, "x")
 
 		denied(overwrite)

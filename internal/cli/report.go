@@ -49,6 +49,7 @@ type reportOptions struct {
 	stats       string
 	deadLetters string
 	pageFile    string // from --report
+	web         bool
 
 	store      string           // the --store of a local run
 	restores   *recordpb.Output // the format of the run that is retried, or nil

@@ -55,7 +55,7 @@ func TestALateValueIsABadRecord(t *testing.T) {
 		args []string
 	}{
 		"text in a sum":   {lateCSV("2", "n/a"), []string{"--sql", "SELECT sum(v) FROM input"}},
-		"streamed rows":   {lateCSV("2", "2.5"), []string{"--sql", "SELECT v FROM input WHERE v > 2", "--batches", "2"}},
+		"streamed rows":   {lateCSV("2", "2.5"), []string{"--sql", "SELECT v FROM input WHERE v > 2", "--batch", "1/2"}},
 		"a declared type": {lateCSV("2", "2.5"), []string{"--sql", "SELECT sum(v) FROM input", "--types", "v BIGINT"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -76,7 +76,7 @@ func TestASecondRunHoldsTheValuesOfAllBatches(t *testing.T) {
 		"b.csv": late("note,v,w\n", wide+",1,1\n", "end,1.5,1"), "c.csv": late("note,v,w\n", wide+",1,1\n", "end,1,2.5"),
 	})
 	w.want(w.run("", "run", "--sql", "SELECT max(v) AS v FROM input", "a.csv"), 0, "v\n9007199254740993.000000000000000000\n", "--types 'v DECIMAL(38,18)'")
-	w.want(w.run("", "run", "--slots", "1", "--batches", "2", "--sql", "SELECT max(v) + max(w) AS s FROM input", "b.csv", "c.csv"), 0, "s\n4.0\n", "'v DOUBLE'", "'w DOUBLE'")
+	w.want(w.run("", "run", "--slots", "1", "--batch", "1/2", "--sql", "SELECT max(v) + max(w) AS s FROM input", "b.csv", "c.csv"), 0, "s\n4.0\n", "'v DOUBLE'", "'w DOUBLE'")
 }
 
 func TestAColumnWithoutValuesInTheSample(t *testing.T) {
@@ -128,7 +128,7 @@ func TestARestartWithEveryInputAndOutput(t *testing.T) {
 	}
 
 	// With one slot, the first batches are written before the last one fails.
-	copyAll := []string{"run", "--slots", "1", "--batches", "4", "--sql", "FROM input", "a.csv", "-o"}
+	copyAll := []string{"run", "--slots", "1", "--batch", "1/4", "--sql", "FROM input", "a.csv", "-o"}
 	w.want(w.run("", append(copyAll, "out.csv.gz")...), 0, "", zipNote)
 	zipped, err := gzip.NewReader(strings.NewReader(w.contentOf("out.csv.gz")))
 	if err != nil {
@@ -163,7 +163,7 @@ func TestARestartOnACluster(t *testing.T) {
 
 	job = append(job, "--key", "k")
 	id := c.submit(job...)
-	c.want(c.ask("watch", id), 0, "", zipNote)
+	c.want(c.ask("get", "--watch", id), 0, "", zipNote)
 	c.want(c.ask("result", id), 0, "v\n01220\n")
 	if got := c.ask("get", id); !strings.Contains(got.stdout, zipNote) || c.submit(job...) != id {
 		t.Errorf("the job has lost its note or its key: %s", got.stdout)

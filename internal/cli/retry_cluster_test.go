@@ -139,7 +139,7 @@ func TestRetryFetchesAResultThatWasNotAwaited(t *testing.T) {
 	c := newWorld(t, failsOnBFiles).cluster()
 	c.interrupted(c.command("submit", "--server", c.coordinator.facts["listen"], "--wait", "--command", "cat", "a.txt", "-o", "out.txt"), "waits", syscall.SIGINT)
 	c.worker("w1")
-	c.output(c.ask("watch", c.jobs()[0].GetId()))
+	c.output(c.ask("get", "--watch", c.jobs()[0].GetId()))
 	c.want(c.line("retry"), 0, "")
 	c.wantContent("out.txt", "a\nb\n")
 }

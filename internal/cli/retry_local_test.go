@@ -106,7 +106,7 @@ func TestRetryAnInterruptedRunIntoAFolder(t *testing.T) {
 func TestRetryAQuery(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, texts{"1.csv": "v,w\n1,a\n", "2.csv": "v,w\nx,b\n3,c\n"})
-	w.want(w.run("", w.words(`run "COPY (SELECT v::INT n, w FROM input) TO 'o.csv' (DELIMITER ';')" '?.csv' --all-text --batch-files 1 --slots 1`)...), 1, "")
+	w.want(w.run("", w.words(`run "COPY (SELECT v::INT n, w FROM input) TO 'o.csv' (DELIMITER ';')" '?.csv' --all-text --batch 1files --slots 1`)...), 1, "")
 	w.want(w.run("", "retry", "--max-bad", "1", "--allow-bad"), 0, "", " after ")
 	w.wantText("o.csv", "n;w\n1;a\n3;c\n")
 }
@@ -186,7 +186,7 @@ func TestThePlainCommandStartsAgain(t *testing.T) {
 
 func TestRetryRunsOnlySetAsideRecords(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
-	first := w.run("", runArgs("--max-bad", "1", "--batches", "1", "--retries", "0", "--command", w.script("picky.sh"), "a.txt", "-o", "out.txt")...)
+	first := w.run("", runArgs("--max-bad", "1", "--batch", "1/1", "--retries", "0", "--command", w.script("picky.sh"), "a.txt", "-o", "out.txt")...)
 	second := w.run("", w.continuing(first)...)
 	w.write("broken", "n0001\n") // this record has succeeded, so it doesn't run again
 	w.want(w.run("", w.continuing(second)...), 0, "")
@@ -199,7 +199,7 @@ func TestRunsThatCannotGoOn(t *testing.T) {
 	if _, err := os.Stat(filepath.Join(w.dir, "state")); err == nil {
 		t.Error("--keep 0 has made a state folder")
 	}
-	w.want(w.run("a\nb\n", w.words("run -j 1 --retries 0 --batch-records 1 --command 'grep a' - -o out/")...), 1, "", "can't be retried")
+	w.want(w.run("a\nb\n", w.words("run -j 1 --retries 0 --batch 1 --command 'grep a' - -o out/")...), 1, "", "can't be retried")
 	w.want(w.run("", "retry"), 1, "", "save the input to a file")
 	w.wantNoStaging()
 
@@ -219,7 +219,7 @@ func (w *world) wantNoStaging() {
 
 // Edited code applies to the rest, in a retry and with a key.
 func TestRetryAfterAChange(t *testing.T) {
-	python := []string{"--python", "f.py:f", "--batch-records", "1", "--output-format", "lines"}
+	python := []string{"--python", "f.py:f", "--batch", "1", "--output-format", "lines"}
 	script := []string{"--command", "sh f.sh"}
 	for name, test := range map[string]struct {
 		args             []string

@@ -52,7 +52,7 @@ stages:
 				query += strings.NewReplacer("state", fmt.Sprint("s", n), "middle", fmt.Sprint("m", n)).Replace(round)
 			}
 			want := w.run("", "run", "--sql", query+" FROM s2 ORDER BY ALL", "a.csv")
-			w.want(w.run("", "run", "job.yaml", "--batches", "7", "--partitions", "7"), 0, want.stdout)
+			w.want(w.run("", "run", "job.yaml", "--batch", "1/7", "--partitions", "7"), 0, want.stdout)
 		})
 	}
 }

@@ -240,7 +240,7 @@ func TestRoundTripOnACluster(t *testing.T) {
 	c.worker("w2")
 	r.query(r.all, "n.csv", "-o", "all.parquet")
 	submit := func(query string, args ...string) outcome {
-		got := c.ask(append([]string{"submit", "--wait", "--time-zone", tripZone, "--batches=3", "--sql", query}, args...)...)
+		got := c.ask(append([]string{"submit", "--wait", "--time-zone", tripZone, "--batch=1/3", "--sql", query}, args...)...)
 		if got.status != 0 {
 			t.Fatal(got.stderr)
 		}
@@ -266,7 +266,7 @@ func TestRoundTripThroughFolderNames(t *testing.T) {
 	const mostKeys = 10
 	for i, keys := range slices.Collect(slices.Chunk(r.without(slices.Concat(tooLong, uncarried)...), mostKeys)) {
 		as, out := []string{"parquet", "arrow"}[i%2], fmt.Sprint("out", i)
-		r.query(r.only(keys), "n.csv", "--batches=2", "-o", out, "--output-format", as, "--partition-by", strings.Join(format.NamesOf(keys), ","))
+		r.query(r.only(keys), "n.csv", "--batch=1/2", "-o", out, "--output-format", as, "--partition-by", strings.Join(format.NamesOf(keys), ","))
 		r.readBack(keys, false, out)
 	}
 }

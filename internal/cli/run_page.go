@@ -14,9 +14,13 @@ import (
 	"github.com/millrace/millrace/internal/web"
 )
 
-// runWithPage runs a job that has --web or --report.
-func (a *app) runWithPage(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
-	r.page = &web.Run{Secrets: mask.Of(job.Spec).With(mask.Own())}
+// runReported calls a function that runs a new job, and reports the outcome. It also applies --web and --report.
+func (a *app) runReported(ctx context.Context, r *reporter, run func() error) error {
+	o := r.options
+	if !o.web && r.pageFile == nil {
+		return r.finish(run(), r.printOutcome)
+	}
+	r.page = &web.Run{Secrets: mask.Of(r.spec).With(mask.Own())}
 	r.out.SetPreview(&r.page.Preview)
 	r.observe = r.page.Attach
 	if o.web {
@@ -26,7 +30,7 @@ func (a *app) runWithPage(ctx context.Context, r *reporter, job *newJob, o *runO
 		}
 		defer stop()
 	}
-	err := r.finish(a.runHere(ctx, r, job, o), r.printOutcome)
+	err := r.finish(run(), r.printOutcome)
 	id := r.page.JobID()
 	if id == "" { // no job has started
 		return err

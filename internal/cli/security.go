@@ -22,16 +22,16 @@ func addTLSFlags(f settings.Flags, files *identity.Files) {
 }
 
 func addPKIFlag(f settings.Flags, folder *string) {
-	f.Text(folder, "pki", "folder", "", "the key folder from millrace certs; a client uses its operator certificate")
+	f.Text(folder, "pki", "folder", "", "the key folder from millrace admin certs; a client uses its operator certificate")
 }
 
 // usePKI fills in the TLS paths that are still empty. It uses the role's certificate and key, and the
-// CA certificate, from the --pki folder. The command `millrace certs` creates that folder.
+// CA certificate, from the --pki folder. The command `millrace admin certs` creates that folder.
 func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	in := mtls.FilesIn(folder, string(role))
 	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}
 	if _, err := os.Stat(files.Cert); err != nil {
-		return usage("--pki: %w\nCreate the keys with: millrace certs %s", err, folder)
+		return usage("--pki: %w\nCreate the keys with: millrace admin certs %s", err, folder)
 	}
 	return nil
 }

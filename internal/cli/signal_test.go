@@ -160,7 +160,7 @@ func TestFailedWritesAreReported(t *testing.T) {
 	defer closed.Close()
 	readEnd.Close()
 	w := newWorld(t, books)
-	for _, args := range [][]string{{"version"}, {"version", "--json"}, {"schema"}, {"help"}, {"run", "--explain", "--command", "cat", "books"}} {
+	for _, args := range [][]string{{"version"}, {"version", "--json"}, {"check", "--schema"}, {"help"}, {"run", "--explain", "--command", "cat", "books"}} {
 		cmd := w.command(args...)
 		cmd.Stdout = full
 		w.want(w.finish(cmd), 1, "", "millrace: ", "no space left")

@@ -37,7 +37,7 @@ var everydayTasks = []everydayTask{{
 	want:  "id,was,now\n2,b,x\n3,c,\n4,,d\n",
 }, {
 	name:  "compact small Parquet files",
-	given: `(echo n; seq 12) >n.csv; millrace run 'SELECT n, n % 2 AS day FROM input' n.csv --batch-records 2 -o 'small/*.parquet'`,
+	given: `(echo n; seq 12) >n.csv; millrace run 'SELECT n, n % 2 AS day FROM input' n.csv --batch 2 -o 'small/*.parquet'`,
 	typed: [2]string{`millrace run 'FROM input' small --partition-by day -o compact`},
 	check: `dirname compact/*/*.parquet; millrace run 'SELECT sum(n) n FROM input' compact`, want: "compact/day=0\ncompact/day=1\nn\n78\n",
 }, {
@@ -93,8 +93,8 @@ var everydayTasks = []everydayTask{{
 }, {
 	name:  "split a CSV into gzip parts",
 	given: `(echo n; seq 5) >big.csv`,
-	typed: [2]string{`millrace run 'FROM input' big.csv --max-rows 2 --output-format csv.gz -o parts 2>hint`, `millrace run 'FROM input' big.csv --batch-records 2 --output-format csv.gz -o parts`}, status: 2,
-	check: `grep -c -e --batch-records hint; gzip -dc parts/*.csv.gz | xargs`, want: "1\nn 1 2 n 3 4 n 5\n",
+	typed: [2]string{`millrace run 'FROM input' big.csv --max-rows 2 --output-format csv.gz -o parts 2>hint`, `millrace run 'FROM input' big.csv --batch 2 --output-format csv.gz -o parts`}, status: 2,
+	check: `grep -c -e '--batch N' hint; gzip -dc parts/*.csv.gz | xargs`, want: "1\nn 1 2 n 3 4 n 5\n",
 }, {
 	name:  "step two needs step one's files",
 	given: `mkdir in; printf 'b\na\n' >in/1.txt; printf 'd\nc\n' >in/2.txt`,

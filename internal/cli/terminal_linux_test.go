@@ -60,7 +60,7 @@ func TestAnotherUsersResultCannotControlTheTerminal(t *testing.T) {
 	longtest.Skip(t)
 	const escape, filtered = "a\x1b[2Jb", "a?[2Jb"
 	w := newWorld(t, map[string]string{"e.txt": escape + "\n"})
-	w.run("", "certs", "pki")
+	w.run("", "admin", "certs", "pki")
 	as := func(name string, args ...string) []string {
 		return append(args, "--tls-cert", "pki/"+name+".crt", "--tls-key", "pki/"+name+".key", "--tls-ca", "pki/ca.crt")
 	}

@@ -154,7 +154,7 @@ func topicJobs(w *topicWorld) {
 	w.numbers(0, 1, 9000)
 	w.numbers(1, 9001, 9004)
 	for line, want := range map[string]string{
-		"'SELECT count(*) n, sum(n) s, median(n) m FROM input' --batches 7":                   "n,s,m\n9005,40540510,4502.0\n",
+		"'SELECT count(*) n, sum(n) s, median(n) m FROM input' --batch 1/7":                   "n,s,m\n9005,40540510,4502.0\n",
 		"'SELECT n, kafka_key k, kafka_offset o FROM input ORDER BY n DESC LIMIT 1' --follow": "n,k,o\n9004,k,3\n",
 		"'SELECT min(n) n FROM input' --since 1h":                                             "n\n1\n",
 		"'SELECT n FROM input' --since now":                                                   "n\n",
@@ -178,7 +178,7 @@ func topicHoles(w *topicWorld) {
 		}
 	}
 	w.awaitEnd(0, 12)
-	w.want(w.untilNow("'SELECT *, kafka_offset o FROM input' --format csv --batch-records 1"), 0, "column0,column1,o\na,1,0\nb,3,6\n")
+	w.want(w.untilNow("'SELECT *, kafka_offset o FROM input' --format csv --batch 1"), 0, "column0,column1,o\na,1,0\nb,3,6\n")
 	w.want(w.untilNow("--each-line --command 'expr {} : a' --events=events"), 1, "1\n", "b,3: exited")
 	if got := w.events("events").join(placeOfLetter); got != "holes/0 6" {
 		w.Errorf("the dead letter is at %q", got)
@@ -198,7 +198,7 @@ func topicCompacted(w *topicWorld) {
 	w.numbers(0, 1, 50)
 	w.send(&kgo.Record{Key: []byte("other"), Value: []byte(`{"n":51}`), Timestamp: time.Now().Add(time.Minute)})
 	for w.compact(); ; {
-		got := w.output(w.untilNow("'SELECT n, kafka_offset o FROM input' --batches 5"))
+		got := w.output(w.untilNow("'SELECT n, kafka_offset o FROM input' --batch 1/5"))
 		if !strings.HasSuffix(got, "\n50,49\n51,50") {
 			w.Fatal(got)
 		} else if got == "n,o\n50,49\n51,50" {
@@ -223,7 +223,7 @@ func topicRetry(w *topicWorld) {
 
 func topicOnCluster(w *topicWorld) {
 	w.numbers(1, 1, 20)
-	c, args := w.cluster(), w.args("submit --wait --until now --batches 10 'SELECT sum(n) n FROM input'")
+	c, args := w.cluster(), w.args("submit --wait --until now --batch 1/10 'SELECT sum(n) n FROM input'")
 	c.worker("closed")
 	w.want(c.ask(args...), 1, "", "--allow-connect")
 	c.worker("open", "--allow-connect", "*")
@@ -270,7 +270,7 @@ func topicRemadeInJob(w *topicWorld) {
 	w.numbers(0, 1, 2)
 	w.fifo("gate")
 	w.write("f.sh", "cat; if mkdir once; then cat gate; fi")
-	cmd, _, stderr := w.start(w.args("run --until now --command 'sh f.sh' --command-output json --batch-records 1 --slots 1 -j 1 -o new/")...)
+	cmd, _, stderr := w.start(w.args("run --until now --command 'sh f.sh' --command-output json --batch 1 --slots 1 -j 1 -o new/")...)
 	gate, err := os.OpenFile(filepath.Join(w.dir, "gate"), os.O_WRONLY, 0)
 	w.must(nil, err)
 	w.create(nil)

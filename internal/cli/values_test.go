@@ -56,7 +56,7 @@ def f(t):
     first = t["line"][0].as_py() == "1"
     return {"v": ones[:, 0], "m": ones, "t": tensor, "some": [None if first else ones[0, 0]], "gap": tensor.take(pa.array([None if first else 0], "int8"))}
 `}, "numpy", "pyarrow")
-	w.want(w.run("", "run", "-q", "--slots", "1", "--python", "f.py:f", "--python-batches", "--size", "1", "n.txt", "-o", "a.parquet"), 0, "")
+	w.want(w.run("", "run", "-q", "--slots", "1", "--python", "f.py:f", "--python-batches", "--batch-size", "1", "n.txt", "-o", "a.parquet"), 0, "")
 	w.want(w.run("", "run", "-q", "--sql", "FROM input ORDER BY v[1]", "a.parquet", "-o", "b.arrow"), 0, "")
 	w.want(w.run("", "run", "-q", "--sql", "FROM input", "b.arrow", "-o", "c.parquet"), 0, "")
 	w.want(w.run("", "run", "-q", "--sql", "SELECT DISTINCT typeof(COLUMNS(*)) FROM input", "c.parquet"), 0,
@@ -83,7 +83,7 @@ def shape(t): return {"shape": [t["v"].shape]}`,
 		w.want(w.run("", "run", "-q", "--python", "f.py:image", "n.txt", "-o", file), 0, "")
 		w.want(w.run("", "run", "--sql", "SELECT typeof(v) AS t, v[3][224][224] AS last FROM input", file), 0, "t,last\nFLOAT[224][][],1.0\n")
 	}
-	w.want(w.run("", "run", "--python", "f.py:shape", "--python-batches", "--python-format", "numpy", "a.parquet"), 0, "shape\n\"[1, 3, 224, 224]\"\n")
+	w.want(w.run("", "run", "--python", "f.py:shape", "--python-batches=numpy", "a.parquet"), 0, "shape\n\"[1, 3, 224, 224]\"\n")
 }
 
 // The calls of the second function get records from several calls of the first one.

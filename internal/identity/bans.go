@@ -51,7 +51,7 @@ func (b *Bans) check(p Peer) error {
 	}
 	for _, name := range p.Names() {
 		if _, banned := slices.BinarySearch(b.names, name); banned {
-			return rpc.Errorf(api.Forbidden, "%s is banned; an operator can lift the ban (millrace unban)", name)
+			return rpc.Errorf(api.Forbidden, "%s is banned; an operator can lift the ban (millrace admin unban)", name)
 		}
 	}
 	return nil

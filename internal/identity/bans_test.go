@@ -88,6 +88,6 @@ func TestCoordinatorsRejectRevocationLists(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err := Open(coordinator)
-	wantError(t, err, "millrace ban")
+	wantError(t, err, "millrace admin ban")
 	open(t, client)
 }

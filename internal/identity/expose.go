@@ -24,9 +24,9 @@ func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string
 	}
 	var fix []string
 	if !hasTLS {
-		fix = append(fix, "--tls-cert, --tls-key and --tls-ca (millrace certs makes them)")
+		fix = append(fix, "--tls-cert, --tls-key and --tls-ca (millrace admin certs makes them)")
 		if role == Worker {
-			fix[0] = "a --token (millrace token create makes it), or " + fix[0]
+			fix[0] = "a --token (millrace admin token create makes it), or " + fix[0]
 		} else {
 			fix[0] = "--pki, or " + fix[0]
 		}

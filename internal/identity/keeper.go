@@ -82,7 +82,7 @@ func (k *Keeper) Name() string { return mtls.PeerOf(k.current().Cert.Leaf).Name 
 // Require checks that the keeper's own certificate has a role.
 func (k *Keeper) Require(role Role) error {
 	if own := mtls.PeerOf(k.current().Cert.Leaf); !own.Has(role) {
-		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace certs",
+		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace admin certs",
 			k.files.Cert, own.Name, own.DescribeRoles(), role)
 	}
 	return nil

@@ -70,7 +70,7 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 	}
 	for i, role := range spec.Roles {
 		if role == Coordinator || role == Monitor {
-			return "", fmt.Errorf("%ss can't use tokens: create a certificate (millrace certs)", role)
+			return "", fmt.Errorf("%ss can't use tokens: create a certificate (millrace admin certs)", role)
 		}
 		c.Subject.OrganizationalUnit[i] = mtls.PromisePrefix + string(role)
 	}
@@ -111,7 +111,7 @@ func ReadToken(text string) (*Token, error) {
 	encoded, begins := strings.CutPrefix(text, TokenPrefix)
 	switch {
 	case !begins:
-		return nil, fmt.Errorf("this is not a token: tokens begin with %s (see millrace token create)", TokenPrefix)
+		return nil, fmt.Errorf("this is not a token: tokens begin with %s (see millrace admin token create)", TokenPrefix)
 	case len(text) > maxTokenBytes:
 		return nil, fmt.Errorf("this is not a token: it has %d bytes, and the limit is %d", len(text), maxTokenBytes)
 	}
@@ -186,7 +186,7 @@ func (t *Token) For(roles ...Role) error {
 // checkExpiry returns an error if the token has expired.
 func (t *Token) checkExpiry(now time.Time) error {
 	if end := t.cert.Leaf.NotAfter; now.After(end) {
-		return fmt.Errorf("the token %s expired at %s: create another one (millrace token create)", t.Name(), end.Format(time.RFC3339))
+		return fmt.Errorf("the token %s expired at %s: create another one (millrace admin token create)", t.Name(), end.Format(time.RFC3339))
 	}
 	return nil
 }

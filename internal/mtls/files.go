@@ -74,7 +74,7 @@ func (f Files) Parse(cert, key, ca []byte) (*Keys, error) {
 		return nil, fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, err)
 	}
 	if PeerOf(pair.Leaf).Has(Coordinator) && bytes.Contains(ca, []byte("BEGIN X509 CRL")) {
-		return nil, fmt.Errorf("CA file %s has a revocation list, which has no effect: remove its X509 CRL block, and ban the names instead (millrace ban)", f.CA)
+		return nil, fmt.Errorf("CA file %s has a revocation list, which has no effect: remove its X509 CRL block, and ban the names instead (millrace admin ban)", f.CA)
 	}
 	k := &Keys{Cert: pair, CAs: x509.NewCertPool(), caFile: f.CA}
 	for _, c := range cas {

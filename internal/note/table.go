@@ -16,7 +16,7 @@ var (
 	asCSV          = set("source.format", "csv")
 	asLines        = set("source.format", "lines")
 	otherDelimiter = setBy("source.csv.delimiter", "$other", "csv-delimiter", "$other_name")
-	timeFormat     = set("source.csv.${unit}_format", "$format")
+	timeFormat     = setBy("source.csv.${unit}_format", "$format", "csv-date-format", "$format")
 	maxBad         = choose(set("limits.max_bad", "N"))
 	otherFolder    = choose(setBy("sink.files.folder", "", "output", ""))
 	appendFiles    = setBy("sink.files.if_exists", "append", "append", "true")
@@ -263,7 +263,7 @@ var (
 	GrownFiles = row("grown_files", Notice,
 		"left out $files $file, because the program gets whole files: if it handles each record alone, as grep does, $1 gives it "+
 			"only the new records; otherwise $2 runs it over the whole file again, and $3 ignores them",
-		setBy("batch.bytes", "16MB", "batch-bytes", "16MB"), addChanged, skipChanged)
+		setBy("batch.bytes", "16MB", "batch", "16MB"), addChanged, skipChanged)
 	ChangedInTotals = row("changed_in_totals", Notice,
 		"left out $files $file, because the totals include the old content: $1 ignores the change, and $2 deletes the totals and "+
 			"builds them from the files that exist now", skipChanged, deleting(option("overwrite", "true")))

@@ -312,7 +312,7 @@ func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrup
 	case ended:
 		return context.Cause(ctx)
 	}
-	const advice = "stopped waiting, but job %s is still running; use millrace watch %[1]s or millrace cancel %[1]s"
+	const advice = "stopped waiting, but job %s is still running; use millrace get --watch %[1]s or millrace cancel %[1]s"
 	return &interruptedError{fmt.Sprintf(advice, job.GetId()), context.Cause(ctx)}
 }
 

@@ -31,7 +31,7 @@ func (d *Damage) Unwrap() error { return ErrDamaged }
 const WrongChecksum = "it doesn't match its checksum"
 
 // DamageAdvice ends a message that tells a job's user of damage.
-const DamageAdvice = "submit the job again (with a new --key, if it would continue this one); millrace store check lists all damage"
+const DamageAdvice = "submit the job again (with a new --key, if it would continue this one); millrace admin store check lists all damage"
 
 type damageKey struct{}
 

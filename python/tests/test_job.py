@@ -117,9 +117,10 @@ def test_a_misspelled_option_gets_a_suggestion():
 
 
 def test_every_option_is_a_flag():
-    helps = b"".join(subprocess.check_output([_program.find(), name, "--help"]) for name in ("run", "submit"))
+    helps = b"".join(subprocess.check_output([_program.find(), "help", name]) for name in ("flags", "submit"))
     flags = re.findall(r"--(\w+)", re.sub(r"\b-\b", "_", helps.decode()))
-    assert set(mill.Options.__annotations__) <= set(flags)
+    forms_of_batch = {"batches", "batch_records", "batch_bytes", "batch_files"}
+    assert set(mill.Options.__annotations__) <= {*flags, *forms_of_batch}
 
 
 def test_only_an_abandoned_folder_is_vacated(tmp_path):

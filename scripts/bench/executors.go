@@ -175,7 +175,7 @@ func (r *trialRun) produce(rate int) {
 func (r *trialRun) fillFleet() error {
 	input, err := r.bench.numberFile(100)
 	if err == nil {
-		_, err = measure(r.client("submit", "--batch-records", "1", "--command", "sleep 30", input))
+		_, err = measure(r.client("submit", "--batch", "1", "--command", "sleep 30", input))
 	}
 	return err
 }

@@ -134,7 +134,7 @@ func (b *bench) runFault(fault fault) (h history, _ error) {
 	}
 	args := []string{"submit", "--quiet", "--wait", "--key", "faults", "--function", "task", "--max-bad", "1", tasks}
 	if !fault.autoBatches {
-		args = append(args, "--batch-records", "1")
+		args = append(args, "--batch", "1")
 	}
 	start := time.Now()
 	c.waiting = c.client(args...)

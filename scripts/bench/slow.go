@@ -20,8 +20,8 @@ type sleepJob struct {
 }
 
 var sleepJobs = []sleepJob{
-	{"1,000 tasks of 20 ms", 1000, 20 * time.Millisecond, "sleep", []string{"--batch-records", "1"}},
-	{"12 tasks of 1 s", 12, time.Second, "sleep", []string{"--batch-records", "1", "--speculate"}},
+	{"1,000 tasks of 20 ms", 1000, 20 * time.Millisecond, "sleep", []string{"--batch", "1"}},
+	{"12 tasks of 1 s", 12, time.Second, "sleep", []string{"--batch", "1", "--speculate"}},
 	{"400,000 lines of 50 µs, auto batches", 400_000, 50 * time.Microsecond, "sleep", nil},
 	{"the same, collected at the end", 400_000, 50 * time.Microsecond, "sleep-and-count", nil},
 }

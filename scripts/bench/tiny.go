@@ -40,7 +40,7 @@ func (b *bench) tiny() error {
 			}
 			return float64(setup.lines) / median(runs).Seconds(), nil
 		}
-		ours, err := rate(setup.ours[0], append([]string{"run", "-q", "--batch-records", "1", input}, setup.ours[1:]...)...)
+		ours, err := rate(setup.ours[0], append([]string{"run", "-q", "--batch", "1", input}, setup.ours[1:]...)...)
 		if err != nil {
 			return err
 		}

@@ -98,7 +98,7 @@ touch data/go-{1,2}
 await '^1$' running
 step "only the busy pod is left"
 touch data/go-3
-millrace watch "$job" >seen 2>&1
+millrace get --watch "$job" >seen 2>&1
 [ "$(millrace result "$job" | sort | xargs)" = "1 2 3" ] || fail "the result"
 [ "$(sort data/started | xargs)" = "1 2 3" ] || fail "a batch ran twice: $(xargs <data/started)"
 await '^0$' running
@@ -110,7 +110,7 @@ job=$(millrace submit --quiet --command cat s3://lake/1.csv)
 await 'exceeded quota: few' millrace workers
 change '{"nodeSelector": {"no": "where"}}'
 kubectl delete quota few >/dev/null
-await 'Unschedulable: .*selector' millrace explain "$job"
+await 'Unschedulable: .*selector' millrace get --explain "$job"
 millrace cancel "$job" >/dev/null
 await 'No resources' kubectl get pods --field-selector status.phase=Pending
 change '{"nodeSelector": null, "containers": [{"name": "worker", "image": "localhost:5000/missing"}]}'

@@ -9,7 +9,7 @@ import (
 )
 
 // longBatchAdvice helps with batches that outlast their workers.
-const longBatchAdvice = "give workers more time, or make batches smaller (--batch-bytes)"
+const longBatchAdvice = "give workers more time, or make batches smaller (--batch)"
 
 // PoolState describes a pool whose workers could run a batch.
 func PoolState(p *pb.Pool) Reason {

@@ -43,8 +43,10 @@ type jobFlag struct {
 	// field is the path of the JobSpec field that the flag sets, such as stages[].sql. It is empty if
 	// the flag sets several fields.
 	field string
-	uses  []use
-	apply func(spec *pb.JobSpec, parsed any)
+	// others are further fields that the flag's value can set. Errors and the reference name the flag for them.
+	others []string
+	uses   []use
+	apply  func(spec *pb.JobSpec, parsed any)
 }
 
 // last returns the parsed value of the flag's last use, or nil.
@@ -220,14 +222,17 @@ func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	})
 }
 
-// JoinShell turns --shell bash into --shell=bash. The flag's value is optional, so the parser would take a
-// shell's name for an input file. An unsupported shell is joined too, for the advice of parseShell.
-func JoinShell(args []string) []string {
+// JoinOptionalValues turns --shell bash into --shell=bash, and does the same for --python-batches pandas. These
+// values are optional, so the parser would take them for input files. An unsupported shell is joined too, for the
+// advice of parseShell.
+func JoinOptionalValues(args []string) []string {
 	shells := []string{"sh", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh"}
 	for i := 0; i+1 < len(args) && args[i] != "--" && args[i] != listMark; i++ {
-		name := strings.TrimPrefix(strings.TrimPrefix(args[i+1], "/usr"), "/bin/")
-		if args[i] == "--shell" && slices.Contains(shells, name) {
-			args = slices.Concat(args[:i], []string{"--shell=" + args[i+1]}, args[i+2:])
+		value := args[i+1]
+		isShell := args[i] == "--shell" && slices.Contains(shells, strings.TrimPrefix(strings.TrimPrefix(value, "/usr"), "/bin/"))
+		isType := args[i] == "--python-batches" && slices.Contains(batchTypes(), value)
+		if isShell || isType {
+			args = slices.Concat(args[:i], []string{args[i] + "=" + value}, args[i+2:])
 		}
 	}
 	return args

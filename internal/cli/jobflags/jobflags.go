@@ -60,7 +60,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		return nil, err
 	}
 	spec, files := &pb.JobSpec{}, queries.files()
-	if !f.anyGiven(Processors...) && len(args) > 0 && IsJobFile(args[0]) {
+	if !f.anyGiven(processorFlags...) && len(args) > 0 && IsJobFile(args[0]) {
 		if spec, err = readJob(args[0]); err != nil {
 			return nil, err
 		}
@@ -96,7 +96,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 		return nil, err
 	}
 	f.apply(spec)
-	if err := f.settleFollow(spec); err != nil {
+	if err := cmp.Or(f.settleFollow(spec), f.checkBatchSize(spec)); err != nil {
 		return nil, err
 	}
 	if f.anyGiven("each-line", "python", "function") && jobspec.LacksInput(spec) && stdinHasData() {

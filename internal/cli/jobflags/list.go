@@ -2,6 +2,8 @@ package jobflags
 
 import (
 	"cmp"
+	"fmt"
+	"regexp"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -38,18 +40,12 @@ func AddInput(cmd *cobra.Command) *Flags {
 	return f
 }
 
-// Processors lists the flags that create the job's stages.
-var Processors = []string{"sql", "command", "python", "function", "mapper", "reducer"}
+// processorFlags lists the flags that create the job's stages.
+var processorFlags = []string{"sql", "command", "python", "function", "mapper", "reducer"}
 
 // apply updates spec with the flags that the user gave. It applies them in order of definition. Flags
 // such as --mapper come first, because they create the stages that other flags configure.
 func (f *Flags) apply(spec *pb.JobSpec) {
-	if f.anyGiven("batches", "batch-records", "batch-bytes") {
-		// A job may set at most one of these three fields. Clear any value from the job file, so that it
-		// can't conflict with the flag.
-		b := ensureBatching(spec)
-		b.Batches, b.Records, b.Bytes = 0, 0, 0
-	}
 	f.addStages(spec)
 	for _, flag := range f.all {
 		for _, u := range flag.uses {
@@ -105,9 +101,35 @@ func (f *Flags) csv() {
 	f.field("csv-null-padding", "source.csv.null_padding", "read missing fields at the end of a record as NULL")
 	flag(f, "csv-decimal", "source.csv.decimal", "byte", "the decimal mark of numbers, such as ','", parseByte)
 	flag(f, "csv-thousands", "source.csv.thousands", "byte", "the separator between groups of digits, such as '.'", parseByte)
-	f.text("csv-date-format", "source.csv.date_format", "format", "the strftime format of dates, such as %d.%m.%Y")
-	f.text("csv-timestamp-format", "source.csv.timestamp_format", "format", "the strftime format of timestamps")
+	f.dateFormats()
 	f.field("csv-strict", "source.csv.strict", "treat malformed CSV as bad records; =false reads it leniently")
+}
+
+// timeOfDay matches the parts of a strftime format that only a timestamp has.
+var timeOfDay = regexp.MustCompile(`%-?[HIMSTXc]`)
+
+// dateFormats adds --csv-date-format. A format with a time of day applies to timestamps, and any other to dates.
+func (f *Flags) dateFormats() {
+	const usage = "the strftime format of dates, such as %d.%m.%Y, or of timestamps, such as '%d.%m.%Y %H:%M' (repeatable)"
+	const date, timestamp = "source.csv.date_format", "source.csv.timestamp_format"
+	formats := map[string]string{}
+	added := repeatable(f, "csv-date-format", date, "format", usage, func(s string) (string, error) {
+		path := date
+		if timeOfDay.MatchString(s) {
+			path = timestamp
+		}
+		if before, given := formats[path]; given && before != s {
+			return "", fmt.Errorf("%q is given too: keep one format for dates, and one for timestamps", before)
+		}
+		formats[path] = s
+		return s, nil
+	})
+	added.others = []string{timestamp}
+	added.apply = func(spec *pb.JobSpec, _ any) {
+		for path, format := range formats {
+			setField(spec.ProtoReflect(), path, format)
+		}
+	}
 }
 
 func (f *Flags) stream() {
@@ -150,11 +172,8 @@ func keepOrder(spec *pb.JobSpec, keep any) {
 }
 
 func (f *Flags) batching() {
-	f.field("batches", "batch.batches", "split the input into this many batches")
+	f.batch()
 	f.field("partitions", "batch.partitions", "spread joins, groups and sorts over this many partitions (default: by size)")
-	f.field("batch-records", "batch.records", "put this many records in each batch")
-	f.field("batch-bytes", "batch.bytes", "put about this much data in each batch")
-	f.field("batch-files", "batch.files", "put up to this many whole files in each batch")
 	flag(f, "delay", "delay", "time", "wait until input is this old before processing it, counted from the job's start", parseDelay)
 }
 
@@ -193,9 +212,8 @@ func (f *Flags) command() {
 }
 
 func (f *Flags) python() {
-	f.field("python-batches", "stages[].python_options.batches", "call the function with many records at once").inStages(pythonStages)
-	f.field("size", "stages[].python_options.size", "with --python-batches, the records in each call (default: by measured speed)").inStages(batchStages)
-	f.field("python-format", "stages[].python_options.format", "with --python-batches, the type of the function's argument (default arrow)").inStages(batchStages)
+	f.pythonBatches()
+	f.field("batch-size", "stages[].python_options.size", "with --python-batches, the records in each call (default: by measured speed)").inStages(batchStages)
 	f.field("python-arg", "stages[].python_options.args", "pass a keyword argument to the class or function, such as model=small (repeatable)").inStages(pythonStages)
 	f.field("threads", "stages[].python_options.threads", "run the calls in threads of one process, for a function that mostly waits").inStages(pythonStages)
 	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
@@ -264,12 +282,4 @@ func ensureSource(spec *pb.JobSpec) *pb.Source {
 		spec.Source = &pb.Source{}
 	}
 	return spec.Source
-}
-
-// ensureBatching returns the job's batching options, and creates them if they are missing.
-func ensureBatching(spec *pb.JobSpec) *pb.Batching {
-	if spec.Batch == nil {
-		spec.Batch = &pb.Batching{}
-	}
-	return spec.Batch
 }

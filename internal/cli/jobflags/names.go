@@ -3,6 +3,7 @@ package jobflags
 import (
 	"cmp"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 
@@ -22,13 +23,17 @@ type Field struct {
 	Path string
 }
 
-// Fields returns every job flag, with the path of the JobSpec field that the flag sets.
+// Fields returns every job flag, with the path of the JobSpec field that the flag sets. A flag such as --batch
+// has an entry for each of its fields.
 var Fields = sync.OnceValue(func() []Field {
 	f := Add(&cobra.Command{})
 	f.AddSharing()
 	fields := []Field{{"output-format", "sink.format"}} // package cli defines --output-format, so f.all lacks it
 	for _, flag := range f.all {
 		fields = append(fields, Field{flag.name, flag.field})
+		for _, path := range flag.others {
+			fields = append(fields, Field{flag.name, path})
+		}
 	}
 	return fields
 })
@@ -108,7 +113,7 @@ func (f *Flags) displayName(path string) string {
 			fallback = flag
 		}
 	}
-	return cmp.Or(strings.Join(exact, " and "), strings.Join(related, " and "), fallback)
+	return cmp.Or(strings.Join(exact, " and "), strings.Join(slices.Compact(related), " and "), fallback)
 }
 
 // cutPath reports whether a dotted field path equals the parent path or lies below it. If so, it also

@@ -12,8 +12,7 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 	const orMove = ", or move it: a flag belongs to the step before it, and before the first step it holds for each"
 	written := jobFile(t)
 	for _, test := range []struct{ args, want string }{
-		{"--command=cat --batches=3 --batch-records=5 a", "--batches and --batch-records are given: keep one"},
-		{"--command=cat --batches=99999999 a", "--batches is 99999999: it must be from 0 to 10000000"},
+		{"--command=cat --batch=1/99999999 a", "--batch is 99999999: it must be from 0 to 10000000"},
 		{"--command=cat --retries=101 a", "--retries is 101: it must be from 0 to 100"},
 		{"--command=cat --max-record=0 a", "--max-record is 0: it must be from 1 to 1073741824"},
 		{"--command=cat --timeout=0 a", "--timeout is 0s: leave it out, or give more than 0s"},
@@ -21,7 +20,7 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--sql=x -o=o --overwrite --append a", "--overwrite and --append are given: keep one"},
 		{"--sql=x -o=o --overwrite-partitions --single a", "--overwrite-partitions can't replace partitions with files that are not partitioned: leave out --single and --output-name"},
 		{"--sql=x -o=out/ --overwrite-partitions --follow a", "--overwrite-partitions can't replace partitions in a stream: leave it out; a stream keeps adding to its output"},
-		{"--sql=x --follow --batches=3 a", "--batches can only be used with jobs that are not streams: leave it out"},
+		{"--sql=x --follow --batch=1/3 a", "--batch can only be used with jobs that are not streams: leave it out"},
 		{"--sql= a", "--sql is empty: leave it out, or give a value"},
 		{"--sql=x --command-format=json a", "--command-format can only be used with programs: leave it out"},
 		{"--sql=x --env=A=1 --shell a", "--shell and --env can only be used with programs: leave it out"},
@@ -93,8 +92,8 @@ func TestEveryJobFlagSetsAField(t *testing.T) {
 		if known.Flag == "mapper" || known.Flag == "reducer" || known.Flag == "until" {
 			continue // they create whole stages, or remove a stream's options
 		}
-		if known.Flag == "keep-order" {
-			continue // it only undoes --unordered
+		if known.Flag == "keep-order" || known == (Field{Flag: "batch"}) {
+			continue // the first only undoes --unordered, and the second has further entries
 		}
 		fieldAt(known.Path) // panics for a wrong path
 		if other := taken[known.Path]; other != "" && known.Path != ifExistsPath {

@@ -69,7 +69,7 @@ type Queries []Query
 // takeQueries reads the queries of a command line, and makes their text that of their steps. Without a flag
 // such as --sql or --command, the first argument can be the query. takeQueries returns the other arguments.
 func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err error) {
-	if !f.anyGiven(Processors...) && len(args) > 0 && IsSQL(args[0]) {
+	if !f.anyGiven(processorFlags...) && len(args) > 0 && IsSQL(args[0]) {
 		if err := f.cmd.Flags().Set("sql", args[0]); err != nil {
 			return nil, nil, err
 		}

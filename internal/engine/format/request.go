@@ -17,7 +17,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -216,7 +215,7 @@ func Reason(bad reader.Bad, f pb.Format) string {
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
 	case misfits != nil && misfits[0].Format != "":
 		hint = "the order of day and month was guessed from the first records; to change it, use " +
-			note.Flag("", "csv-"+protocol.TimeUnit(misfits[0].Format)+"-format", misfits[0].Format)
+			note.Flag("", "csv-date-format", misfits[0].Format)
 	case misfits != nil && misfits[0].Column.Empty:
 		name := jobspec.SQLName(misfits[0].Column.Name)
 		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'", name, misfits[0].Wider)

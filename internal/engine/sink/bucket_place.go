@@ -94,7 +94,7 @@ func (c *bucketCommit) apply(ctx context.Context) error {
 		return c.checkMarker(ctx) // as in complete
 	}
 	if err := c.complete(ctx); err != nil {
-		return fmt.Errorf("all new files are in %s, but previous files may remain until you run `millrace finish %[1]s`: %w", c.path, err)
+		return fmt.Errorf("all new files are in %s, but previous files may remain until you run `millrace admin finish %[1]s`: %w", c.path, err)
 	}
 	return nil
 }

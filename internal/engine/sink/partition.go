@@ -226,7 +226,7 @@ func (f *Folder) addSpellings(spellings map[string]string, parent string) {
 
 func (f *layout) tooManyPartitions() error {
 	if f.perRecord {
-		return processor.Fatal("one batch would make more than %d files in %s: set --batch-records, and leave out a last query that sorts", maxPartitions, f.path)
+		return processor.Fatal("one batch would make more than %d files in %s: set --batch N, and leave out a last query that sorts", maxPartitions, f.path)
 	}
 	return processor.Fatal("the job's sink.files.partition_by would make more than %d files in %s: use columns with fewer values", maxPartitions, f.path)
 }

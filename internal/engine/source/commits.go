@@ -127,5 +127,5 @@ func (m *outputs) await(ctx context.Context, o Options) (map[string]int64, error
 }
 
 func unfinished(folder, job string) error {
-	return Problemf("%s: %w, so rows may be missing or doubled: wait for job %s, or if that has stopped, run `millrace finish %[1]s`", folder, ErrUnfinished, job)
+	return Problemf("%s: %w, so rows may be missing or doubled: wait for job %s, or if that has stopped, run `millrace admin finish %[1]s`", folder, ErrUnfinished, job)
 }

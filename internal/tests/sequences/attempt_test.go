@@ -194,7 +194,7 @@ func (t *trial) endAbandonedJob() {
 	for _, c := range t.held {
 		t.answer(c)
 	}
-	t.follow([]string{"watch", t.id})
+	t.follow([]string{"get", "--watch", t.id})
 }
 
 // hostVariable gives the program a host name.

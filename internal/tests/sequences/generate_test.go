@@ -135,7 +135,7 @@ func (s *sequence) drawWrite(how mode, rows int) *write {
 		w.rows = append(w.rows, row{values, w})
 	}
 	if chance(s.T, 25) {
-		w.flags = []string{"--batch-records=2"}
+		w.flags = []string{"--batch=2"}
 	}
 	if !s.isTable {
 		w.layout = s.drawLayout(how)

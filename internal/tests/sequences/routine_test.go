@@ -61,7 +61,7 @@ var chores = []chore{
 	{name: "partitions", query: "SELECT id, shop, n FROM input WHERE id > 0", flags: []string{"--partition-by=shop"}},
 	{name: "upsert", query: "SELECT id, shop, n FROM input WHERE id > 0", key: "id", policy: upserts},
 	{name: "file by file", query: "SELECT id, n FROM input WHERE id > 0", policy: replaces, flags: []string{"--output-name={name}.parquet"}},
-	{name: "program", query: "FROM input", program: "cat", flags: []string{"--batch-bytes=1MB", "--command-output=json"}},
+	{name: "program", query: "FROM input", program: "cat", flags: []string{"--batch=1MB", "--command-output=json"}},
 	{name: "totals", query: "SELECT shop, sum(n)::BIGINT AS total, count(*) AS sales, max(id) AS latest FROM input WHERE id > 0 GROUP BY ALL", key: "shop"},
 	{name: "windows", query: "SELECT time_bucket(INTERVAL 1 HOUR, ts) AS start, (1000 * avg(n))::BIGINT AS mean FROM input WHERE id > 0 GROUP BY ALL", key: "start"},
 	{name: "distinct", query: "SELECT DISTINCT shop, n % 3 AS size FROM input WHERE id > 0"},

@@ -328,7 +328,7 @@ func (s *sequence) check() {
 }
 
 func (s *sequence) readWithMillrace(verb ...string) ([]seenRow, error) {
-	args := append(verb, "SELECT COLUMNS(*)::VARCHAR FROM input", s.to.output(), "--output-format=json", "--batches=1")
+	args := append(verb, "SELECT COLUMNS(*)::VARCHAR FROM input", s.to.output(), "--output-format=json", "--batch=1/1")
 	o := s.lab.readyShell().run(command{Dir: s.dir, Args: args})
 	if o.Status != 0 {
 		return nil, errors.New(o.Stderr)

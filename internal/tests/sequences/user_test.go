@@ -158,7 +158,7 @@ func (s *story) commandWithID() (name string, args []string) {
 }
 
 func (s *story) wholeCommand(input string) []string {
-	flags := append(flagsOf(s.limits), "--batch-records=1", "--format=lines")
+	flags := append(flagsOf(s.limits), "--batch=1", "--format=lines")
 	if s.key != "" {
 		flags = append(flags, "--key="+s.key)
 	}

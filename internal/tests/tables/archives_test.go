@@ -73,7 +73,7 @@ func TestArchivesGiveTheAnswersOfTheirFiles(t *testing.T) {
 	for _, query := range []string{exportText, exportParquet} {
 		want := u.millrace("run", fmt.Sprintf(query, "export"))
 		for _, archive := range []string{"deflated.zip", "stored.zip", "gnu.tar", "mac.zip", "mac.tar.gz"} {
-			u.prints(want, "run", "--batches", "5", fmt.Sprintf(query, archive))
+			u.prints(want, "run", "--batch", "1/5", fmt.Sprintf(query, archive))
 		}
 	}
 	u.prints("n\n20000\n", "run", "SELECT count(*) AS n FROM 'gnu.tar.xz/*.csv'")
@@ -94,7 +94,7 @@ func TestDamageInAStoredMemberIsNoticed(t *testing.T) {
 	u := newUser(t)
 	u.needsTool("zip", "-v")
 	u.shell("(echo id; seq 100000 199999) >a.csv; zip -q0 good.zip a.csv; LC_ALL=C sed s/^150000$/950000/ good.zip >bad.zip")
-	u.refused("wrong checksum", "run", "--batches", "4", "SELECT sum(id) FROM 'bad.zip'")
+	u.refused("wrong checksum", "run", "--batch", "1/4", "SELECT sum(id) FROM 'bad.zip'")
 }
 
 func TestOneMemberOfAZipInABucket(t *testing.T) {

@@ -96,7 +96,7 @@ func (r *readings) local(u *user) {
 
 func (r *readings) split(u *user) {
 	for _, name := range r.chosen("sparse", "iceberg_positions") {
-		r.read(u, "FROM "+name, "--batches", "23", "FROM input", "tables/"+name)
+		r.read(u, "FROM "+name, "--batch", "1/23", "FROM input", "tables/"+name)
 	}
 }
 
@@ -107,7 +107,7 @@ func (r *readings) joined(u *user) {
 		r.read(u, "FROM "+name, "--table", "t=tables/"+name, "SELECT t.* FROM input, t", "one.csv")
 	}
 	const query = "SELECT a.id, b.region FROM %s a JOIN %s b USING (id)"
-	r.read(u, fmt.Sprintf(query, "sparse", "iceberg_positions"), "--batches", "5", fmt.Sprintf(query, "delta_scan('tables/sparse')", "iceberg_scan('tables/iceberg_positions')"))
+	r.read(u, fmt.Sprintf(query, "sparse", "iceberg_positions"), "--batch", "1/5", fmt.Sprintf(query, "delta_scan('tables/sparse')", "iceberg_scan('tables/iceberg_positions')"))
 }
 
 func (r *readings) fromBucket(u *user) {
@@ -127,7 +127,7 @@ func (r *readings) fromBucket(u *user) {
 	b.PutAll(objects)
 	for _, name := range tables {
 		b.Reset()
-		log := r.read(u, "FROM "+name+" WHERE "+someRows(name), "--batches", "5", "FROM input WHERE "+someRows(name), b.URL(name))
+		log := r.read(u, "FROM "+name+" WHERE "+someRows(name), "--batch", "1/5", "FROM input WHERE "+someRows(name), b.URL(name))
 		if strings.Contains(log, sql.AllColumnsCounter) {
 			u.Errorf("%s: an excerpt lacked a column:\n%s", name, log)
 		}
@@ -155,7 +155,7 @@ func (r *readings) overSSH(u *user) {
 	}
 	hosts.Write("head", "tmp/empty", "")
 	for _, name := range r.chosen("iceberg_positions") {
-		r.readBy(u, onHead, "FROM "+name+" WHERE "+someRows(name), "--ssh", "1/node1", "--batches", "3", "FROM input WHERE "+someRows(name), "tables/"+name)
+		r.readBy(u, onHead, "FROM "+name+" WHERE "+someRows(name), "--ssh", "1/node1", "--batch", "1/3", "FROM input WHERE "+someRows(name), "tables/"+name)
 	}
 }
 

@@ -37,6 +37,7 @@ _OPTIONS = {
     "predicate|replace_where": 'mode="overwrite-partitions" replaces the partitions that the result has',
     "delta_write_options": "pass its options themselves, such as partition_by",
     "row_filter": "add .filter(CONDITION), which skips files too",
+    "csv_timestamp_format": "csv_date_format also takes the format of timestamps",
     "sep": "use csv_delimiter",
 }
 

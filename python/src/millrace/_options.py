@@ -12,12 +12,14 @@ if TYPE_CHECKING:
 
 _COMMA_LISTS = ("partition_by", "gpu_devices")
 _STEP_LIMITS = ("concurrency", "rate", "retries", "timeout")
+_BATCH_FORMS = {"batches": "1/{}", "batch_records": "{}", "batch_bytes": "{}B", "batch_files": "{}files"}
 _TIMES = ("timeout", "deadline", "delay", "keep", "finish_by")
 
 
 class Options(TypedDict, total=False):
-    """The options of a job. Each is a flag of `millrace run` or `millrace submit`; `--help` explains it.
+    """The options of a job. Each is a flag of `millrace run` or `millrace submit`.
 
+    `millrace help flags` explains them. `batches` and the three `batch_` options are the forms of `--batch`.
     `max_bad="1%"` is `--max-bad 1%`. A list repeats its flag, a dict gives `NAME=VALUE` pairs, and `None`
     leaves the default. A time is a number of seconds, a `timedelta`, or text such as `"5m"`.
     `quiet=True` hides the progress bar and hints.
@@ -71,8 +73,7 @@ class Options(TypedDict, total=False):
     csv_null_padding: bool
     csv_decimal: str
     csv_thousands: str
-    csv_date_format: str
-    csv_timestamp_format: str
+    csv_date_format: str | Sequence[str]
     csv_strict: bool
 
     output_format: str
@@ -146,8 +147,25 @@ def to_flags(options: Mapping[str, Any]) -> list[str]:
     ['--max-bad=1%', '--csv-header=false', '--timeout=1.500000s', '--label=a=b']
     >>> to_flags({"partition_by": ["a", "b"], "csv_null": ["NA", "-"]})
     ['--partition-by=a,b', '--csv-null=NA', '--csv-null=-']
+    >>> to_flags({"batches": 8, "batch_records": 5, "batch_bytes": "1MB", "batch_files": 2})
+    ['--batch=1/8', '--batch=5', '--batch=1MB', '--batch=2files']
     """
-    return [f"--{name.replace('_', '-')}={text}" for name in options for text in _texts(name, options[name])]
+    return [_flag(name, text) for name in options for text in _texts(name, options[name])]
+
+
+def _flag(name: str, text: str) -> str:
+    if form := _BATCH_FORMS.get(name):
+        return "--batch=" + form.format(text.removesuffix("B"))
+    return f"--{name.replace('_', '-')}={text}"
+
+
+def _batch_option(size: str) -> tuple[str, str]:
+    """Returns the option and its value for a value of `--batch`."""
+    if size.startswith("1/"):
+        return "batches", size.removeprefix("1/")
+    if size.endswith("files"):
+        return "batch_files", size.removesuffix("files")
+    return "batch_bytes" if size.endswith("B") else "batch_records", size
 
 
 def _texts(name: str, value: Any) -> Iterator[str]:
@@ -177,6 +195,8 @@ def with_option_names(advice: str, data: Sequence[str] = ()) -> str:
 
     >>> with_option_names("use --max-bad N or --overwrite; workers need --data-root")
     'use max_bad=N or overwrite=True; workers need --data-root'
+    >>> with_option_names("set --batch N or --batch 100files; leave out --batch")
+    'set batch_records=N or batch_files=100; leave out batch size'
     >>> with_option_names("choose another --output, or use --overwrite")
     'choose another output, or use overwrite=True'
     >>> with_option_names("'cp --key', in/--key, --key.csv, a --key: use --types 'a --key'", ["a --key"])
@@ -184,17 +204,22 @@ def with_option_names(advice: str, data: Sequence[str] = ()) -> str:
     """
 
     def spell(flag: re.Match[str]) -> str:
-        name = (flag[1] or "").replace("-", "_")
-        if name == "output" and not flag[2]:  # the first argument of `write`
+        if flag["size"]:
+            return "=".join(_batch_option(flag["size"]))
+        name = (flag["name"] or "").replace("-", "_")
+        if name == "batch":
+            return "batch size" + (flag["gap"] or "")
+        if name == "output" and not flag["gap"]:  # the first argument of `write`
             return name
         if not (kind := Options.__annotations__.get(name)):
             return flag[0]
-        is_switch = "bool" in str(kind) and not flag[2]
+        is_switch = "bool" in str(kind) and not flag["gap"]
         return f"{name}={'True' if is_switch else ''}"
 
     kept = [*map(re.escape, data), r'"(?:[^"\\]|\\.)*"', r"\B'[^']*'"]
-    pattern = r"(?<![\w./-])--([a-z][a-z-]+)(?![\w/-]|\.\w)(=| (?=[A-Z\d']))?"
-    return re.sub("|".join([*kept, pattern]), spell, advice)
+    batch = r"(?<![\w./-])--batch (?P<size>N\b|\d[\w/]*)"
+    other = r"(?<![\w./-])--(?P<name>[a-z][a-z-]+)(?![\w/-]|\.\w)(?P<gap>=| (?=[A-Z\d']))?"
+    return re.sub("|".join([*kept, batch, other]), spell, advice)
 
 
 def to_options(flags: Sequence[str]) -> dict[str, Any]:
@@ -202,11 +227,13 @@ def to_options(flags: Sequence[str]) -> dict[str, Any]:
 
     >>> to_options(["--csv-header=false", "--csv-skip=0", "--table-option=a=1.csv.types=v DATE"])
     {'csv_header': False, 'csv_skip': 0, 'table_option': {'a=1.csv.types': 'v DATE'}}
+    >>> to_options(["--batch=16MB"])
+    {'batch_bytes': '16MB'}
     """
     options: dict[str, Any] = {}
     for flag in flags:
         name, _, text = flag.removeprefix("--").partition("=")
-        name = name.replace("-", "_")
+        name, text = _batch_option(text) if name == "batch" else (name.replace("-", "_"), text)
         kind = str(Options.__annotations__.get(name, ""))
         if not kind:
             return {}

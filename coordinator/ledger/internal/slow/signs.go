@@ -173,7 +173,7 @@ func largeFile(e *evidence) finding {
 	case jobspec.Compresses(f.GetCompression()):
 		cause, advice = "is compressed and can't be split", "Decompress it, divide it into several files, or convert it to Parquet."
 	case e.stage.Cut.GetWholeFiles() && !f.GetWhole():
-		cause, advice = "is processed as a whole", "Divide it into several files, or set --batch-bytes if its records are independent."
+		cause, advice = "is processed as a whole", "Divide it into several files, or set --batch 64MB if its records are independent."
 	}
 	return finding{e.heldUp(), fmt.Sprintf("The file %s (%s) %s, so %s.", e.fileName(split), size(bytes), cause, e.idleSlots()), advice}
 }
@@ -248,7 +248,7 @@ func smallBatches(e *evidence) finding {
 	case e.fixedSize():
 		return finding{e.active / 2, text, "Ask for larger batches, or leave their size to Millrace."}
 	case e.stage.Cut.GetMaxFiles() > 0 && e.readsFiles():
-		return finding{e.active / 2, text, "Put more files into each batch with --batch-files, or join them."}
+		return finding{e.active / 2, text, "Put more files into each batch, as with --batch 100files, or join them."}
 	}
 	return finding{}
 }

@@ -16,7 +16,7 @@ def converter(to):
         pa = need("pyarrow", "a function that is called for each batch")
     if to not in ("numpy", "pandas", "polars"):
         return None
-    need(to, "--python-format " + to)
+    need(to, "--python-batches=" + to)
     read_table = HELPERS.receive
     return lambda make: make()
 

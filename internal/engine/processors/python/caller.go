@@ -20,7 +20,7 @@ import (
 // Conversion gives the Python package the values that a function would get. It runs on the caller's
 // machine, so its pickles can be trusted, also if the records come from an untrusted worker.
 type Conversion struct {
-	// Format is that of --python-format, or "records" for lists of dicts.
+	// Format is that of --python-batches, or "records" for lists of dicts.
 	Format string
 	// Size is the number of records in each batch but the last. With 0, there is exactly one batch.
 	Size int

@@ -48,7 +48,7 @@ func (m *message) buffer(p pickle, parts ...[]byte) pickle {
 
 func (m *message) helper(p pickle, name string) pickle { return p.memo(m.global(helpers, name)) }
 
-// batch pickles record batches of one schema, at least one, in a format of --python-format.
+// batch pickles record batches of one schema, at least one, in a format of --python-batches.
 func (m *message) batch(as string, batches []arrow.RecordBatch) pickle {
 	switch as {
 	case "numpy":

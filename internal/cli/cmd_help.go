@@ -1,0 +1,81 @@
+package cli
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+)
+
+// allFlagsTopic is the help topic that lists every flag of `run`.
+const allFlagsTopic = "flags"
+
+// helpCommand replaces cobra's command of the same name. It also prints the help topics and the man page.
+func helpCommand(root *cobra.Command) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "help [COMMAND | TOPIC]", Short: "Show the help of a command or a topic, or the man page",
+		Long:    "Show the help of a command or a topic.\n" + topicList(),
+		Example: "  millrace help run\n  millrace help csv\n  millrace help --man | man -l -",
+	}
+	man := cmd.Flags().Bool("man", false, "print the man page of all commands, in the format of man(7)")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		text := topicText(root, strings.Join(args, " "))
+		if *man {
+			text = manPage(root)
+		}
+		if text != "" {
+			_, err := fmt.Fprint(cmd.OutOrStdout(), text)
+			return err
+		}
+		named, rest, err := root.Find(args)
+		if err == nil && named == root {
+			err = rootArgs(root, rest)
+		}
+		if err != nil {
+			return err
+		}
+		named.InitDefaultHelpFlag()
+		return named.Help()
+	}
+	cmd.ValidArgsFunction = func(_ *cobra.Command, args []string, _ string) (names []cobra.Completion, _ cobra.ShellCompDirective) {
+		if named, _, err := root.Find(args); err == nil {
+			for _, below := range named.Commands() {
+				if below.IsAvailableCommand() {
+					names = append(names, cobra.CompletionWithDesc(below.Name(), below.Short))
+				}
+			}
+		}
+		if len(args) == 0 {
+			for _, topic := range helpTopics {
+				names = append(names, cobra.CompletionWithDesc(topic.name, topic.short))
+			}
+		}
+		return names, cobra.ShellCompDirectiveNoFileComp
+	}
+	return cmd
+}
+
+// topicList returns the section of a help text that names the help topics.
+func topicList() string {
+	var b strings.Builder
+	b.WriteString("\nMore flags of a job, shown by millrace help TOPIC:\n")
+	for _, topic := range helpTopics {
+		fmt.Fprintf(&b, "  %-9s %s\n", topic.name, topic.short)
+	}
+	fmt.Fprintf(&b, "  %-9s all flags of millrace run, on one page\n", allFlagsTopic)
+	return b.String()
+}
+
+// topicText returns the page of a help topic, or "" if no topic has that name.
+func topicText(root *cobra.Command, name string) string {
+	run, _, _ := root.Find([]string{runName}) // it exists
+	if name == allFlagsTopic {
+		return "These are all flags of millrace run.\n" + flagSections(run, allRunGroups())
+	}
+	for _, topic := range helpTopics {
+		if topic.name == name {
+			return topic.text + "\n" + flagSections(run, topic.groups)
+		}
+	}
+	return ""
+}

@@ -1,0 +1,160 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+)
+
+// This file answers an unknown command or flag with the one that the user probably means.
+
+// habit is the answer to some flags that a command lacks.
+type habit struct {
+	typed  string // the flags' names, separated by spaces
+	ours   string // the habit applies to the commands that have this flag
+	advice string // empty if that flag is the equivalent
+}
+
+// flagHabits lists the flags that users know from other tools, other commands or job files. The first row that applies counts.
+var flagHabits = []habit{
+	{"S sshlogin hosts", "ssh", ""},
+	{"sshloginfile slf hostfile", "ssh", `use --ssh "$(cat FILE)"`},
+	{"basefile bf", "upload-file", ""},
+	{"transfer transferfile tf cleanup", "ssh", "leave it out; --ssh sends the input files, and removes the copies"},
+	{"trc return", "ssh", "--ssh sends the input files, and returns standard output or {out}: name that with -o FOLDER --output-name '{stem}.out'"},
+	{"jobs workers n-workers replicas max-workers max-worker-count maximum maximum-jobs", "idle-exit", "--max N limits the workers, and --min N keeps some without a job"},
+	{"idle-timeout", "idle-exit", ""},
+	{"n namespace context dry-run", "image", "this command only prints manifests, so give that flag to kubectl apply"},
+	{"cores cpu cpus memory gpus", "resources", "use --resources, such as cpu=4,memory=8Gi,nvidia.com/gpu=1"},
+	{"jobs P max-procs", "concurrency", "use -j N (--concurrency)"},
+	{"j jobs", "slots", ""},
+	{"o output", "json", ""},
+	{"server", "join", ""},
+	{"csv json markdown", "output-format", ""}, // DuckDB writes these with one dash
+	{"0 null", "command", "name the files with a pattern such as '**/*.txt', or pipe into: xargs -0 millrace run --command PROGRAM :::"},
+	{"bar eta progress", "command", "leave it out; a terminal shows progress unless you add --quiet"},
+	{"joblog", ifChangedFlag, "leave it out; millrace list shows every run, and millrace dead list ID its failures"},
+	{"resume resume-failed retry-failed continue", ifChangedFlag, "use millrace retry, or --key NAME from the first run on; both run only the failed and unfinished work; for input that grows, use --incremental"},
+	{"version version-as-of timestamp timestamp-as-of as-of snapshot-id", "format", "for a table's older snapshot, name it as 'orders?version=3' or 'orders?timestamp=2026-12-01T07:00'"},
+	{"mode write-mode save-mode", "overwrite-partitions", "use --append, --overwrite or --overwrite-partitions"},
+	{"replace-where", "overwrite-partitions", ""},
+	{"merge-schema overwrite-schema schema-mode", "overwrite-partitions", "a job never changes a table's columns: add them with Spark, deltalake or pyiceberg, or write a new table"},
+	{"full-refresh", "incremental", "use --overwrite, which deletes the earlier output and reads all input again"},
+	{"checkpoint checkpoint-location", "incremental", "leave it out; --incremental and --follow keep a bookmark in the store"},
+	{"key", ifChangedFlag, "repeat the command that has this key, or give the job's ID from millrace list"},
+	{"halt", "command", "--max-bad 0 stops at the first failure, and --max-bad N allows N"},
+	{"colsep", "command", "use --each-line --format csv --csv-delimiter , --csv-header=false, with {1} and {2} for the columns"},
+	{"n max-args X m xargs", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch N for several"},
+	{"max-rows rows max-rows-per-file rows-per-file max-records-per-file chunk-size split lines", "batch", "use --batch N with -o FOLDER/, which writes one file for each N records of the input"},
+	{"batches", "batch", "did you mean --batch 1/N, which makes N batches?"},
+	{"batch-records", "batch", "did you mean --batch N?"},
+	{"batch-bytes block", "batch", "did you mean --batch with a unit, such as --batch 64MB?"},
+	{"batch-files", "batch", "did you mean --batch with a number of files, such as --batch 10files?"},
+	{"size", "batch-size", ""},
+	{"python-format batch-format", "python-batches", "did you mean --python-batches=pandas, =polars or =numpy?"},
+	{"csv-timestamp-format", "csv-date-format", ""},
+	{"slots", "upload", "a cluster's workers have their own slots; -j N limits the job"},
+	{"ssh exchange-port gpu-devices store", "upload", "a cluster has its own workers and store, which millrace up configures; this flag is for millrace run"},
+	{"endpoint-url endpoint", "format", "set AWS_ENDPOINT_URL in the environment (on a cluster, in that of the workers)"},
+	{"profile region", "format", "for S3, set AWS_PROFILE or AWS_REGION in the environment (on a cluster, in that of the workers)"},
+	{"no-sign-request", "format", "leave it out; without credentials, requests are not signed"},
+	{"recursive", "format", "leave it out; a folder is read with its subfolders"},
+}
+
+// withFlagNote gives the error for an unknown flag a note, whose value "flag" is the flag's name.
+func withFlagNote(err error) error {
+	unknown, ok := errors.AsType[*pflag.NotExistError](err)
+	if !ok {
+		return err
+	}
+	return &api.Error{Code: api.Invalid, Message: err.Error(), Note: note.UnknownFlag.New("reason", err.Error(), "flag", unknown.GetSpecifiedName())}
+}
+
+// suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err
+// is another kind of error, or if cmd has no similar flag.
+func suggestFlag(cmd *cobra.Command, err error) string {
+	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && invalid.GetFlag().Shorthand+invalid.GetValue() == "json" {
+		return "; with -json, did you mean --output-format?"
+	}
+	unknown, ok := errors.AsType[*pflag.NotExistError](err)
+	if !ok {
+		return ""
+	}
+	if cmd.Name() == retryName && isJobFlag(unknown.GetSpecifiedName()) {
+		return ": " + onlyLimitsChange
+	}
+	for _, typed := range []string{unknown.GetSpecifiedShortnames(), unknown.GetSpecifiedName()} {
+		for _, h := range flagHabits {
+			if slices.Contains(strings.Fields(h.typed), typed) && cmd.Flags().Lookup(h.ours) != nil {
+				return ": " + cmp.Or(h.advice, "did you mean --"+h.ours+"?")
+			}
+		}
+	}
+	var names []string
+	cmd.Flags().VisitAll(func(f *pflag.Flag) { names = append(names, "--"+f.Name) })
+	if near := jobspec.DidYouMean("--"+unknown.GetSpecifiedName(), names, ""); near != "" {
+		return ": " + near
+	}
+	if !cmd.HasParent() {
+		return "; " + howToQuery
+	}
+	return ""
+}
+
+// howToQuery is advice for a user who calls millrace like DuckDB's command line.
+const howToQuery = "a query needs a command: millrace run QUERY, or millrace run FILE.sql"
+
+// otherSpellings maps words that users type as a command to the command line that does it.
+var otherSpellings = map[string]string{
+	"watch": "get --watch", "explain": "get --explain", "schema": "check --schema", "man": "help --man",
+	"cordon": "workers cordon", "uncordon": "workers uncordon", "drain": "workers drain",
+	"certs": "admin certs", "token": "admin token", "ban": "admin ban", "unban": "admin unban",
+	"store": "admin store", "coordinators": "admin coordinators", "finish": "admin finish",
+}
+
+// rootArgs rejects an unknown command in args[0], and suggests a command with a similar name. If
+// args[0] is a query or names a job file, the error suggests `millrace run` instead.
+func rootArgs(cmd *cobra.Command, args []string) error {
+	switch {
+	case len(args) == 0:
+		return nil
+	case args[0] == "down":
+		return usage(`unknown command "down": stop millrace up with Ctrl-C or kill, which also ends its workers; on Kubernetes, use kubectl delete`)
+	case jobflags.IsQuery(args[0]):
+		return usage(howToQuery)
+	case jobflags.IsSQL(args[0]), jobflags.IsJobFile(args[0]):
+		return usage("unknown command %q; to run this file: millrace run %s", args[0], args[0])
+	}
+	text := fmt.Sprintf("unknown command %q", args[0])
+	if near := similarCommands(cmd, args[0]); len(near) > 0 {
+		text += ": did you mean " + strings.Join(near, " or ") + "?"
+	}
+	return usage("%s%w", text, seeHelp{cmd})
+}
+
+// similarCommands returns the commands that the user may have meant by an unknown one. The typed word
+// may be the start of a command's name, a misspelling of it, or another tool's name for the command.
+func similarCommands(root *cobra.Command, typed string) (names []string) {
+	if meant := otherSpellings[typed]; meant != "" {
+		return []string{"millrace " + meant}
+	}
+	for _, cmd := range root.Commands() {
+		isTypo := jobspec.DidYouMean(typed, []string{cmd.Name()}, "") != ""
+		isSimilar := isTypo || strings.HasPrefix(cmd.Name(), typed) || slices.Contains(cmd.SuggestFor, typed)
+		if isSimilar && cmd.IsAvailableCommand() {
+			names = append(names, cmd.Name())
+		}
+	}
+	slices.Sort(names)
+	return names
+}

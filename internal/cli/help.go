@@ -43,10 +43,10 @@ func allRunGroups() []flagGroup {
 	return groups
 }
 
-// usageTemplate returns cobra's usage template, changed to wrap flag descriptions at helpWidth.
+// usageTemplate returns cobra's usage template, changed so that its lines fit in helpWidth.
 func usageTemplate(cmd *cobra.Command) string {
 	wrapped := fmt.Sprintf("FlagUsagesWrapped %d", helpWidth)
-	return strings.ReplaceAll(cmd.UsageTemplate(), "FlagUsages ", wrapped+" ")
+	return strings.NewReplacer("FlagUsages ", wrapped+" ", "for more information about a command", "for details").Replace(cmd.UsageTemplate())
 }
 
 // groupFlags makes cmd's help list its flags in the given sections. The help ends with the given texts.

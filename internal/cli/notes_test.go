@@ -327,14 +327,24 @@ func TestNotesOnACluster(t *testing.T) {
 }
 
 func TestDocsListEveryNote(t *testing.T) {
-	inRemedies := strings.Fields("$other $other_name $unit $format $types $job $flag $limit")
-	table := "| kind | severity | text |\n|---|---|---|\n"
+	lists := map[pb.Severity][]string{}
 	for _, k := range note.Kinds {
 		var values []string
-		for _, name := range append(regexp.MustCompile(`\$[a-z_]+`).FindAllString(k.Text, -1), inRemedies...) {
-			values = append(values, name[1:], strings.ToUpper(name[1:]))
+		for _, found := range regexp.MustCompile(`\$([a-z_]+)`).FindAllStringSubmatch(k.Text, -1) {
+			if !slices.Contains(values, found[1]) {
+				values = append(values, found[1])
+			}
 		}
-		table += fmt.Sprintf("| `%s` | %s | `%s` |\n", k.Name, jobspec.ShortName(k.Severity), k.New(values...).GetText())
+		entry := "`" + k.Name + "`"
+		if len(values) > 0 {
+			entry += " (" + strings.Join(values, ", ") + ")"
+		}
+		lists[k.Severity] = append(lists[k.Severity], entry)
+	}
+	var table string
+	for _, severity := range []pb.Severity{note.Error, note.Notice, note.Warning, note.Hint, note.Remark} {
+		slices.Sort(lists[severity])
+		table += fmt.Sprintf("### %s\n%s\n\n", jobspec.ShortName(severity), strings.Join(lists[severity], ",\n"))
 	}
 	generated(t, docs+"reference/notes.md", "<!-- kinds: begin; go test ./internal/cli -run TestDocs -update -->\n", table, "<!-- kinds: end -->")
 }

@@ -122,7 +122,7 @@ class Coded(Results):
     """The results of a module that has a codec: exactly one for each call, of any type. All
     results of a request become one record, which is much cheaper than a record for each."""
 
-    codec = None  # the module's __millrace_codec__; see docs/reference/functions.md
+    codec = None  # the module's __millrace_codec__; see the comment of python.go
 
     def __init__(self, wire, request):
         super().__init__(wire, request)

@@ -4,6 +4,19 @@
 //
 // Results arrive as pickles, which have Python's types. They become record batches at once, each with
 // the types that hold its values exactly. Where one schema is needed, the step Unite finds it.
+//
+// # Hooks of the Python package
+//
+// The package millrace generates modules, whose names are in angle brackets, as in "<script>:parse". They use
+// these private hooks:
+//
+//   - __millrace_codec__ exchanges values that are not records, with one result for each call. Its method
+//     bind(function, records) returns the function to call, and an argument for each record. encode(result) returns
+//     str or bytes; it may be skipped for an int, a float, a bool and None. join(results) returns one record for the
+//     encoded results of consecutive calls. An exception whose class is named Unwritable fails the job at once.
+//   - __millrace_read__(function, record, columns) makes the call for a split.
+//   - The comment "# millrace-version: TEXT" gives the text that a retry compares in place of the module's.
+//   - The comment "# millrace-attach: PATH" sends a file to a cluster or to ssh hosts, into a folder of sys.path.
 package python
 
 import (

@@ -104,8 +104,9 @@ func TestInterruptedTwice(t *testing.T) {
 // When the reader closes the pipe, as head does, the job stops and the exit status is 0.
 func TestHead(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": strings.Repeat("line\n", 1<<20), "b.txt": "b\n"})
+	w.write("c.txt", w.read("a.txt"))
 	for _, args := range [][]string{
-		{"--command", "cat", "a.txt", "a.txt", "b.txt"},
+		{"--command", "cat", "a.txt", "c.txt", "b.txt"},
 		{"--shell", "--command", "yes | head -c 200000000", "a.txt", "b.txt"},
 		{"--sql", "SELECT line FROM input", "a.txt"},
 	} {

@@ -15,13 +15,16 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// comparedBytes is how much of the end of a --dead-letters file a stream compares its letters with.
+// comparedBytes is how much of the end of a --dead-letters file a job compares its letters with.
 const comparedBytes = 64 << 20
 
-// writeLetter writes a dead letter to the --dead-letters file. A stream adds to the letters of its earlier runs.
-// It skips a letter that the file already has, because after a crash it reads some records again.
+// addsLetters reports whether the job continues earlier runs, whose letters stay in the --dead-letters file.
+func (r *reporter) addsLetters() bool { return r.first.GetFollows() || r.spec.GetIncremental() }
+
+// writeLetter writes a dead letter to the --dead-letters file. A job that adds to the file skips a letter that the
+// file already has, because after a crash it reads some records again.
 func (r *reporter) writeLetter(letter *pb.DeadLetter) (err error) {
-	if r.first.GetFollows() && r.deadLetters.stale {
+	if r.addsLetters() && r.deadLetters.stale {
 		if r.oldLetters, err = continueLetters(r.deadLetters); err != nil {
 			return err
 		}

@@ -70,7 +70,7 @@ func addOutcomeFlags(cmd *cobra.Command, o *reportOptions) {
 	f := cmd.Flags()
 	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
 	f.BoolVar(&o.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
-	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines; a stream adds to it")
+	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines; streams and incremental runs add to it")
 }
 
 // addReportFlags adds the flags of addOutcomeFlags, and the flags that write a job's details to files.
@@ -362,7 +362,7 @@ func (r *reporter) withStatus(err error) error {
 // statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
 	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
-	replacesLetters := r.deadLetters != nil && (r.deadLetters.created || !r.first.GetFollows()) // a stream adds to them
+	replacesLetters := r.deadLetters != nil && (r.deadLetters.created || !r.addsLetters())
 	if replacesLetters && ranJob && r.lettersErr == nil {
 		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}

@@ -171,6 +171,11 @@ var (
 	SkippedCompressed = row("skipped_compressed", Warning,
 		"skipped $files, such as $file: a stream doesn't read them, so compress a log only after it was read (delaycompress); "+
 			"a separate job with $1 reads all input", option("until", "now"))
+	SurplusFields = row("surplus_fields", Warning,
+		"left out the last fields of records that have more fields than the table has columns: if the CSV is read strictly, they are bad records")
+	RepeatedFiles     = row("repeated_files", Warning, "$files $file: a file is read each time that the input names it")
+	IncompleteOutputs = row("incomplete_outputs", Notice,
+		"the outputs lack the bad records, and --skip-existing takes them for complete: to make an output again, delete it first")
 	SkippedExisting   = row("skipped_existing", Warning, "$count of $items skipped: the output exists")
 	DryRunEnds        = row("dry_run_ends", Notice, "the dry run ends with step $stage, because the later ones depend on its output")
 	SharedConcurrency = row("shared_concurrency", Warning,

@@ -191,6 +191,9 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	}
 	r.noteChanges(job)
 	r.emitNotices(job)
+	if jobspec.SkipsExisting(r.spec) && recordsSetAside(job) > 0 && !view.OnlyRunsFailed(job.GetStats()) { // a failed run has no output
+		r.note(note.IncompleteOutputs.New())
+	}
 	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()
 	if late := job.GetStats().GetCounters().GetCustom()["late"]; late > 0 && dropsLate {
 		r.note(note.DroppedLate.New("records", view.Count(late, "late record was", "late records were")))

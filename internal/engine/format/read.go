@@ -71,6 +71,9 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 		}
 	}
 	r.noteIgnored(d.batch.Ignored...)
+	if d.batch.DroppedFields && r.Note != nil {
+		r.Note(note.SurplusFields.New())
+	}
 	for _, c := range d.batch.DroppedNanos {
 		if r.Note != nil {
 			r.Note(note.DroppedNanoseconds.New("type", c.Type, "column", jobspec.SQLName(protocol.Clip(c.Name, notedNameBytes))))

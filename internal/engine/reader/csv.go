@@ -35,6 +35,8 @@ type csvState struct {
 	table  table
 	bad    []badRow
 	copied []byte // the table's text, if it had to be copied from the block
+	// surplus is true if a row of the table has values beyond the file's fields.
+	surplus bool
 }
 
 // table locates the fields of CSV records. One byte separates each field from the next.
@@ -67,6 +69,7 @@ func (d *Decoder) addCSV(block Block) (used int) {
 	if !ok {
 		used = d.splitByScanning(block.Text)
 	}
+	d.batch.DroppedFields = d.batch.DroppedFields || s.surplus
 	if misfits := d.convert(); len(misfits) > 0 {
 		good := s.table.rows[:0]
 		for i, r := range s.table.rows {
@@ -113,7 +116,7 @@ func (d *Decoder) matchFields() {
 // start empties the table.
 func (s *csvState) start(text []byte, raw bool) *table {
 	s.table = table{text: text, ends: append(s.table.ends[:0], math.MaxUint32), rows: s.table.rows[:0], raw: raw}
-	s.bad = s.bad[:0]
+	s.bad, s.surplus = s.bad[:0], false
 	return &s.table
 }
 
@@ -182,7 +185,7 @@ func (d *Decoder) addOddRow(r row) bool {
 		s.bad = append(s.bad, badRow{r, err})
 		return true
 	}
-	s.table.rows = append(s.table.rows, r)
+	s.table.rows, s.surplus = append(s.table.rows, r), s.surplus || filled > len(s.fields)
 	return fields > len(s.fields) && bytes.IndexByte(TrimLineEnd(record), '\r') < 0
 }
 
@@ -238,6 +241,7 @@ func (d *Decoder) splitByScanning(text []byte) (used int) {
 		case err != nil:
 			s.bad = append(s.bad, badRow{r, err})
 		default:
+			s.surplus = s.surplus || filled > len(s.fields)
 			for fields < len(s.fields) {
 				add(nil, false)
 			}

@@ -141,6 +141,8 @@ type Batch struct {
 	Bad []Bad
 	// DroppedNanos has the undeclared columns that lost digits beyond microseconds, each with its time type.
 	DroppedNanos []Column
+	// DroppedFields is true if a lenient dialect has left out a record's surplus fields, and one had a value.
+	DroppedFields bool
 	// Ignored has the unknown fields that the decoder's earlier batches didn't have.
 	Ignored []Ignored
 

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -140,6 +141,9 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 	list = append(list, uploaded...)
 	if o.Note != nil {
 		w.noteSkipped(list, func(path string) string { return givenName(path, src.GetFiles()[0], folder) }, o.Note)
+		if len(src.GetFiles()) > 1 && !o.Growing { // an incremental job reads each file once
+			noteRepeated(list, o.Note)
+		}
 	}
 	if err := o.checkCount(list); err != nil {
 		return nil, err
@@ -193,6 +197,20 @@ func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) s
 	}
 	if some := paths[false]; len(some) > 0 {
 		tell(note.SkippedSpecial.New("files", counted(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), "file", nameOf(slices.Min(some))))
+	}
+}
+
+// noteRepeated tells of the files that are listed more than once, as when two patterns of a shell overlap.
+func noteRepeated(list []*workpb.Fragment, tell func(*pb.Note)) {
+	times := make(map[string]int, len(list))
+	var repeated []string
+	for _, f := range list {
+		if times[f.GetPath()]++; times[f.GetPath()] == 2 {
+			repeated = append(repeated, cmp.Or(f.GetName(), f.GetPath()))
+		}
+	}
+	if len(repeated) > 0 {
+		tell(note.RepeatedFiles.New("files", counted(len(repeated), "file is repeated,", "files are repeated, such as"), "file", repeated[0]))
 	}
 }
 

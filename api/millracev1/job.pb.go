@@ -4,7 +4,7 @@
 // 	protoc        (unknown)
 // source: millrace/v1/job.proto
 
-// The job as its user wrote it. `millrace schema` prints the size limits of the fields.
+// The job as its user wrote it. `millrace check --schema` prints the size limits of the fields.
 
 package millracev1
 

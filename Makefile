@@ -16,7 +16,7 @@ help: ## Print this help.
 build: ## Build the program into bin/.
 	go build -o bin/millrace ./cmd/millrace
 
-release: ## Build archives and wheels for Linux with glibc 2.28 into dist/ (ARCH=amd64 for one).
+release: ## Build archives, wheels and Debian packages for Linux into dist/ (ARCH=amd64 for one).
 	scripts/release $(ARCH)
 
 image: ## Build a container image without a daemon (IMAGE=name to push, BASE=image, PROGRAM=file).
@@ -132,7 +132,7 @@ pythons: ## Test the Python package with the oldest and the newest Python (VERSI
 notebook: ## Run examples/notebook, with a real model and a cluster.
 	scripts/python notebook
 
-wheel: ## Build the release for this processor, and try its wheel without Go.
+wheel: ## Build the release for this processor, and try it without Go.
 	scripts/release $$(go env GOHOSTARCH)
 
 pictures: ## Take the docs' pictures of the web page; those of all views go into bin/pictures.

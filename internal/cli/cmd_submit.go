@@ -145,6 +145,9 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 		job.Spec.Limits = cmp.Or(job.Spec.Limits, &pb.Limits{})
 		job.Spec.Limits.MaxMemoryBytes = o.memoryBytes
 	}
+	if job.IfChanged != "" {
+		return usage("on a cluster, --if-changed is keep, add or skip, and needs --incremental or --follow: leave it out")
+	}
 	if o.dryRun {
 		return a.dryRunHere(ctx, job)
 	}
@@ -158,9 +161,6 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	}
 	if job.Spec.GetIncremental() && !runner.WorkersWriteResult(job.Spec) && !waits {
 		return usage("new input counts as done once this command has printed its result: add --wait, or write to a folder with -o")
-	}
-	if job.IfChanged != "" {
-		return usage("on a cluster, --if-changed is keep, add or skip, and needs --incremental or --follow: leave it out")
 	}
 	o.Key = job.TakeKey(o.Key, o.temporaryKey)
 	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())), func(r *pb.SubmitJobRequest) { r.TemporaryKey = o.temporaryKey })

@@ -71,6 +71,7 @@ func printResults(job *newJob, o *runOptions) {
 		spec.Bookmark, spec.IfChanged, spec.StartOver, o.Store = "", nil, false, ""
 	}
 	spec.Delay, o.Key, o.PrintsResults = nil, "", true
+	job.report.deadLetters = "" // the file belongs to the real job
 }
 
 // shellQuoted returns a text as one word of a shell command.

@@ -19,7 +19,12 @@ import (
 const comparedBytes = 64 << 20
 
 // addsLetters reports whether the job continues earlier runs, whose letters stay in the --dead-letters file.
-func (r *reporter) addsLetters() bool { return r.first.GetFollows() || r.spec.GetIncremental() }
+// A run that starts over reads all input again, so it replaces the letters as it does the output.
+func (r *reporter) addsLetters() bool {
+	bookmark := r.latest.GetBookmark()
+	startsOver := r.spec != nil && bookmark.GetStartsOver()
+	return r.latest.GetFollows() || (bookmark != nil || r.spec.GetIncremental()) && !startsOver
+}
 
 // writeLetter writes a dead letter to the --dead-letters file. A job that adds to the file skips a letter that the
 // file already has, because after a crash it reads some records again.

@@ -3,6 +3,7 @@ package cli
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -57,5 +58,39 @@ func TestIncrementalRunsAddToTheDeadLetters(t *testing.T) {
 	letters, err := os.ReadFile(filepath.Join(w.dir, "dead"))
 	if text := string(letters); err != nil || strings.Count(text, "4,1,first") != 1 || strings.Count(text, "4,1,second") != 1 {
 		t.Errorf("%v: %s", err, text)
+	}
+
+	w.write("1.csv", rows)
+	w.want(w.line("run --incremental 'FROM input' '*.csv' -o out/ --overwrite --max-bad 1 --allow-bad --dead-letters dead"), 0, "")
+	if text := w.contentOf("dead"); strings.Contains(text, "4,1,first") || strings.Count(text, "4,1,second") != 1 {
+		t.Errorf("after starting over: %s", text)
+	}
+}
+
+func TestCommandsAboutOneRunKeepTheLettersOfOthers(t *testing.T) {
+	c := retryCluster(t, map[string]string{"s.sh": `[ -e "$(dirname "$0")/$1.ok" ]`})
+	submit := append(c.words("submit --wait --incremental -o out/ --dead-letters dead --command"), c.script("s.sh")+" {}", ":::")
+	c.want(c.run("", append(submit, "first")...), 1, "")
+	earlier := c.listed()[0]
+	c.want(c.run("", append(submit, "second")...), 1, "")
+	id := slices.DeleteFunc(c.listed(), func(id string) bool { return id == earlier })[0]
+	for _, command := range []string{"get --watch", "retry", "retry", "get --watch"} {
+		c.line(command + " --dead-letters dead " + id)
+		if text := c.contentOf("dead"); !strings.Contains(text, `"first"`) {
+			t.Fatalf("after %s: %s", command, text)
+		}
+		if command == "retry" {
+			c.write("second.ok", "")
+		}
+	}
+}
+
+func TestADryRunWritesNoDeadLetters(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	got := w.run("a\n1\nx\n", w.words("run --dry-run --follow --format csv --types 'a INT' 'FROM input' - --allow-bad --dead-letters dead")...)
+	w.want(got, 0, "a\n1\n")
+	if _, err := os.Stat(filepath.Join(w.dir, "dead")); err == nil {
+		t.Error(w.contentOf("dead"))
 	}
 }

@@ -144,6 +144,7 @@ type reporter struct {
 	waitText   string      // the latest explanation of why the job is waiting
 	guesses    []*pb.Note  // the notes that showGuesses and showStatusHint have printed
 	first      *pb.Job     // the job's status in the first progress event
+	latest     *pb.Job     // its status in the latest one
 	summary    *pb.Summary // the job's outcome; nil until the end event arrives
 
 	analysis *pb.JobDetail              // for EXPLAIN ANALYZE; nil until the job is done
@@ -258,7 +259,7 @@ func (r *reporter) handle(event *pb.Event) {
 	r.app.events.write(event)
 	switch e := event.GetKind().(type) {
 	case *pb.Event_Progress:
-		r.first = cmp.Or(r.first, e.Progress)
+		r.first, r.latest = cmp.Or(r.first, e.Progress), e.Progress
 		r.bar.setJob(e.Progress)
 		r.showGuesses(e.Progress)
 		r.showAwaitedChild(e.Progress.GetStats())
@@ -363,7 +364,8 @@ func (r *reporter) withStatus(err error) error {
 func (r *reporter) writeFiles(jobErr error) error {
 	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
 	replacesLetters := r.deadLetters != nil && (r.deadLetters.created || !r.addsLetters())
-	if replacesLetters && ranJob && r.lettersErr == nil {
+	isKnown := r.spec != nil || api.HasResult(r.summary.GetJob()) // a retry that fails early doesn't show its bookmark
+	if replacesLetters && ranJob && isKnown && r.lettersErr == nil {
 		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}
 	if r.lettersErr != nil {

@@ -86,6 +86,11 @@ def shape(t): return {"shape": [t["v"].shape]}`,
 	w.want(w.run("", "run", "--python", "f.py:shape", "--python-batches=numpy", "a.parquet"), 0, "shape\n\"[1, 3, 224, 224]\"\n")
 }
 
+func TestAFunctionOfRecordsAfterOneOfArrays(t *testing.T) {
+	w := valuesWorld(t, map[string]string{"n.csv": "n\n1\n", "f.py": "def double(x): return {'n': 2 * x['n']}"}, "numpy", "pyarrow")
+	w.want(w.line("run n.csv --python f.py:double --python-batches=numpy --python f.py:double --python-batches=false"), 0, "n\n4\n")
+}
+
 // The calls of the second function get records from several calls of the first one.
 func TestTablesOfDifferentTypesPassThroughStages(t *testing.T) {
 	w := valuesWorld(t, map[string]string{

@@ -91,6 +91,8 @@ func (f *Flags) pythonBatches() {
 			setField(stage.ProtoReflect(), "python_options.batches", on || hasType)
 			if hasType {
 				setField(stage.ProtoReflect(), "python_options.format", batchType)
+			} else if !on {
+				setField(stage.ProtoReflect(), "python_options.format", nil)
 			}
 		}
 	}

@@ -8,7 +8,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test skipped long race sim combos sequences routines attacks tpc rounds buckets tables inputs pools streams alerts large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
+.PHONY: help build release image test skipped long race sim combos sequences routines attacks tpc rounds buckets tables inputs pools streams alerts large upgrade fuzz lint proto generate nocgo macos macos-sql python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -122,6 +122,9 @@ nocgo: ## Test the build without cgo, which has everything but SQL.
 # Without inlining and debug information, compiling takes half the time.
 macos: ## Compile for macOS, without cgo.
 	CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build -gcflags='all=-l -dwarf=false' -o /dev/null ./cmd/millrace
+
+macos-sql: ## Compile and link for macOS with SQL, with Zig's compiler, into bin/.
+	scripts/macos
 
 python: ## Check the Python package: ruff, mypy, tests, and the examples in its docs.
 	scripts/python check

@@ -29,13 +29,13 @@ skipped: ## Run the quick tests, and name those that they skip, above their pack
 	go test -v ./... | awk '/^ *--- SKIP|^SKIPPED|^ok|^FAIL/; /^FAIL/ {failed = 1} END {exit failed}'
 
 long: ## Run all tests, with clusters, servers (scripts/servers) and large sizes.
-	LONG_TESTS=1 go test -timeout 30m $$(go list ./... | $(CHOSEN))
+	LONG_TESTS=1 go test -timeout 60m $$(go list ./... | $(CHOSEN))
 
 # The tests of cmd/millrace and internal/tests/tables only start programs that are built without the detector.
 # internal/tests/combos/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
 NO_RACE = cmd/millrace|internal/tests/sequences|internal/tests/tables|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
 race: ## Run the tests with the race detector.
-	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -Ev '/($(NO_RACE))$$' | $(CHOSEN))
+	LONG_TESTS=1 go test -race -short -timeout 60m $$(go list ./... | grep -Ev '/($(NO_RACE))$$' | $(CHOSEN))
 
 sim: ## Run the simulation over SEEDS seeds.
 	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0

@@ -151,7 +151,8 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	if o.dryRun {
 		return a.dryRunHere(ctx, job)
 	}
-	o.Wait = o.Wait || job.report.analyze || job.report.web || job.report.pageFile != ""
+	reportsOnRun := job.report.analyze || job.report.web || job.report.pageFile != ""
+	o.Wait = o.Wait || reportsOnRun
 	if job.report.deadLetters != "" && !o.Wait {
 		return usage("--dead-letters needs --wait; or read the bad records later with millrace dead")
 	}

@@ -67,7 +67,7 @@ expires, and a token for workers includes the gossip keys.`,
 	return cmd
 }
 
-// tokenJSON is what `admin token create` prints as JSON.
+// tokenJSON is the JSON output of `admin token create`.
 type tokenJSON struct {
 	Name    string    `json:"name"`
 	Token   string    `json:"token"`

@@ -22,8 +22,9 @@ const comparedBytes = 64 << 20
 // A run that starts over reads all input again, so it replaces the letters as it does the output.
 func (r *reporter) addsLetters() bool {
 	bookmark := r.latest.GetBookmark()
+	isIncremental := bookmark != nil || r.spec.GetIncremental()
 	startsOver := r.spec != nil && bookmark.GetStartsOver()
-	return r.latest.GetFollows() || (bookmark != nil || r.spec.GetIncremental()) && !startsOver
+	return r.latest.GetFollows() || isIncremental && !startsOver
 }
 
 // writeLetter writes a dead letter to the --dead-letters file. A job that adds to the file skips a letter that the

@@ -363,9 +363,10 @@ func (r *reporter) withStatus(err error) error {
 // statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
 	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
-	replacesLetters := r.deadLetters != nil && (r.deadLetters.created || !r.addsLetters())
-	isKnown := r.spec != nil || api.HasResult(r.summary.GetJob()) // a retry that fails early doesn't show its bookmark
-	if replacesLetters && ranJob && isKnown && r.lettersErr == nil {
+	// A retry that fails early has no bookmark yet, so addsLetters can't tell whether the job is incremental.
+	knowsJob := r.spec != nil || api.HasResult(r.summary.GetJob())
+	replacesLetters := knowsJob && r.deadLetters != nil && (r.deadLetters.created || !r.addsLetters())
+	if replacesLetters && ranJob && r.lettersErr == nil {
 		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}
 	if r.lettersErr != nil {

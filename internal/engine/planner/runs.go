@@ -96,7 +96,8 @@ func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) 
 	if isNamed = isNamed && p.increment != nil; !isNamed { // otherwise see listArchivesWhole
 		members = ""
 	}
-	if takesArchives && !isNamed || len(files) == 0 || slices.ContainsFunc(files, isOther) {
+	wantsWholeArchives := takesArchives && !isNamed
+	if wantsWholeArchives || len(files) == 0 || slices.ContainsFunc(files, isOther) {
 		return files, nil
 	}
 	if p.increment != nil && p.hasFilePerInput() {

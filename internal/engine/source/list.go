@@ -29,8 +29,8 @@ import (
 // is no pattern. Folders and patterns omit names that begin with a dot or an underscore, unless
 // they name a partition, or the pattern's part begins with the same character. They add each file once, but a file is read
 // as often as its own path is given. Links are followed, unless they form a loop or lead out of
-// the data roots. A folder with an unfinished commit is an error that matches ErrUnfinished. A path
-// that goes on after a zip or tar file names its members, as if the archive were a folder.
+// the data roots. A folder with an unfinished commit is an error that matches ErrUnfinished.
+// A zip or tar file works as a folder, so a.zip/*.csv names members of a.zip.
 //
 // The fragments of files have a path, a size and a time, and objects a version; Sniff completes them.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
@@ -200,7 +200,8 @@ func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) s
 	}
 }
 
-// noteRepeated tells of the files that are listed more than once, as when two patterns of a shell overlap.
+// noteRepeated gives a note if a file is listed twice, because its records are then read twice.
+// Overlapping shell patterns cause this.
 func noteRepeated(list []*workpb.Fragment, tell func(*pb.Note)) {
 	times := make(map[string]int, len(list))
 	var repeated []string

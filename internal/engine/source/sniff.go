@@ -236,7 +236,8 @@ func (s *sniffer) settleGuesses() {
 	}
 }
 
-// lakeProblem is LakeProblem for the Parquet and Avro files. The client has checked those that it uploaded.
+// lakeProblem calls LakeProblem with the Parquet and Avro files. It skips uploaded files, because the
+// client has checked them.
 func (s *sniffer) lakeProblem() error {
 	var files []*workpb.Fragment
 	for i, t := range s.traits {

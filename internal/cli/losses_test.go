@@ -1,10 +1,13 @@
 package cli
 
 import (
+	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/millrace/millrace/internal/note"
@@ -92,5 +95,93 @@ func TestADryRunWritesNoDeadLetters(t *testing.T) {
 	w.want(got, 0, "a\n1\n")
 	if _, err := os.Stat(filepath.Join(w.dir, "dead")); err == nil {
 		t.Error(w.contentOf("dead"))
+	}
+}
+
+func TestAPipeThatMayHideAFailureGetsANote(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\n"})
+	args := w.words("run --command 'cat {} missing | wc -l' a.txt --retries 0")
+	remedy := w.provoke(append(slices.Clone(args), "--shell"), note.PipelineStatus).GetRemedies()[0]
+	w.want(w.run("", append(args, remedy.GetFlags()...)...), 1, "", "missing")
+	w.provoke(w.words("run --shell --command 'cat - missing | wc -l' a.txt"), note.PipelineStatus)
+	for _, script := range []string{"cat {} | wc -l", "cat missing || cat {}", `echo "a|b" >&2; cat {}`} {
+		w.lacksNote("run --shell a.txt --command '"+script+"'", note.PipelineStatus)
+	}
+}
+
+func TestAMacroThatRoundsGetsANote(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	for _, typ := range []string{"INT", "bigint", "DECIMAL(4,1)", "UINT8[]"} {
+		w.provoke([]string{"run", "CREATE MACRO m(n " + typ + ") AS n; SELECT m(NULL)"}, note.RoundedArgument)
+	}
+	w.lacksNote("run 'CREATE MACRO m(n INTERVAL, x DOUBLE) AS x; CREATE MACRO unused(n INT) AS n; SELECT m(NULL, 1.5)'", note.RoundedArgument)
+}
+
+func TestUnitedNestedNumbersGetANote(t *testing.T) {
+	needSQL(t)
+	for _, c := range []struct {
+		first, second string
+		rounds        bool
+	}{
+		{"[9007199254740993]", "[0.5::DOUBLE]", true},
+		{"[16777217]", "[0.5::FLOAT]", true},
+		{"{a: 1, b: [9007199254740993]}", "{B: [0.5::DOUBLE]}", true},
+		{"MAP {1: 9007199254740993}", "MAP {1: 0.5::DOUBLE}", true},
+		{"[1]", "[0.5::DOUBLE]", false},
+		{"{a: 9007199254740993}", "{b: 0.5::DOUBLE}", false},
+	} {
+		w := newSerialWorld(t, nil)
+		w.want(w.run("", "run", "SELECT "+c.first+" AS v", "-o", "1.parquet"), 0, "")
+		w.want(w.run("", "run", "SELECT "+c.second+" AS v", "-o", "2.parquet"), 0, "")
+		const line = "run 'FROM input' 1.parquet 2.parquet --union-by-name"
+		if c.rounds {
+			w.provoke(w.words(line), note.ChangedOnRead)
+		} else {
+			w.lacksNote(line, note.ChangedOnRead)
+		}
+	}
+}
+
+func TestEditedCodeOfAnIncrementalJobGetsANote(t *testing.T) {
+	for _, c := range []struct{ stage, file, text string }{
+		{"--command 'sh step.sh'", "step.sh", "cat\n"},
+		{"--python step.py:f", "step.py", "def f(line): return line\n"},
+	} {
+		t.Run(c.file, func(t *testing.T) {
+			if _, err := exec.LookPath("python3"); err != nil {
+				t.Skip(err)
+			}
+			w := newWorld(t, map[string]string{c.file: c.text})
+			line := "run --incremental '*.txt' -o out/ " + c.stage
+			for _, name := range []string{"1.txt", "2.txt"} {
+				w.write(name, name+"\n")
+				w.lacksNote(line, note.CodeChanged)
+			}
+			w.write(c.file, c.text+"# edited\n")
+			w.provoke(w.words(line), note.CodeChanged) // also without new input
+			w.write("3.txt", "3\n")
+			w.provoke(w.words(line), note.CodeChanged)
+			w.lacksNote(line, note.CodeChanged)
+			w.write(c.file, c.text)
+			w.lacksNote(line+" --overwrite", note.CodeChanged)
+		})
+	}
+}
+
+func TestAStreamOverReplacedPartsGetsANote(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	addDay := func(day int) *exec.Cmd {
+		w.write(fmt.Sprintf("%d.csv", day), fmt.Sprintf("v,k\n%d,a\n", day))
+		w.want(w.line("run --incremental 'SELECT sum(v) AS v FROM input' '*.csv' -o totals/ --output-format csv"), 0, "")
+		w.want(w.line("run --incremental 'SELECT v FROM input' '*.csv' -o rows/ --output-format csv"), 0, "")
+		return w.command("run", "--follow", "--key", "both", "FROM input", "rows/", "totals/")
+	}
+	first := addDay(1)
+	w.afterFirstResult(first, func() {}, func() { _ = first.Process.Signal(syscall.SIGINT) })
+	got := w.interrupted(addDay(2), "new part files have replaced", syscall.SIGINT)
+	if !strings.Contains(got.stderr, "has read in totals") || strings.Contains(got.stderr, "has read in rows") {
+		t.Error(got.stderr)
 	}
 }

@@ -53,6 +53,28 @@ func IsGenerated(function string) bool {
 	return strings.HasPrefix(path, "<") && strings.HasSuffix(path, ">")
 }
 
+// Directive returns the value of "# millrace-NAME: VALUE" among the comments that begin a generated module.
+func Directive(stage *pb.Stage, name string) string {
+	for line := range strings.Lines(stage.GetPythonOptions().GetModule()) {
+		if !IsGenerated(stage.GetPython()) || !strings.HasPrefix(line, "#") {
+			break
+		}
+		if value, ok := strings.CutPrefix(line, "# millrace-"+name+":"); ok {
+			return strings.TrimSpace(value)
+		}
+	}
+	return ""
+}
+
+// ModuleVersion returns a text that changes when a Python stage's code is edited, or "" if that can't be known.
+// A generated module's own text won't do, because a pickle differs in each run.
+func ModuleVersion(stage *pb.Stage) string {
+	if IsGenerated(stage.GetPython()) {
+		return Directive(stage, "version")
+	}
+	return stage.GetPythonOptions().GetModule()
+}
+
 // PythonInterpreter returns the interpreter for a Python stage.
 func PythonInterpreter(options *pb.PythonOptions) string {
 	return cmp.Or(options.GetInterpreter(), "python3")

@@ -2,6 +2,8 @@ package jobspec
 
 import (
 	"errors"
+	"path/filepath"
+	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -16,6 +18,13 @@ var (
 
 // HasShell reports whether a command with these options is a shell script.
 func HasShell(o *pb.CommandOptions) bool { return o.GetShell() != pb.Shell_SHELL_UNSPECIFIED }
+
+var scriptExtensions = strings.Fields(".py .so .sh .bash .zsh .awk .sed .jq .pl .rb .js .mjs .ts .r .jl .lua .php .jar .go .sql")
+
+// IsScript reports whether a path has the extension of source code. Other files that a command names may be its output.
+func IsScript(path string) bool {
+	return slices.Contains(scriptExtensions, strings.ToLower(filepath.Ext(path)))
+}
 
 // CommandArgv returns the program and the arguments that run a command. With a shell, the command is the
 // last argument, and the error is nil.

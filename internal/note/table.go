@@ -124,6 +124,9 @@ var (
 	OtherMode = row("other_mode", Error,
 		"the bookmark $bookmark belongs to runs with --$mode, and only they can continue it: keep that flag, choose another $1 or --key, "+
 			"or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
+	CodeChanged = row("code_changed", Notice,
+		"$code has changed since the earlier runs, and only new input gets the new code: $1 deletes the earlier result and reads all input again",
+		deleting(option("overwrite", "true")))
 	ContinuedStream = row("continued_stream", Hint, "continuing the stream from its bookmark $bookmark")
 	RebuiltWindows  = row("rebuilt_windows", Notice,
 		"$change, so it first reads its input again to build its open windows: they will lack any records that are gone. The output keeps its rows, "+
@@ -248,6 +251,8 @@ var (
 	RenamedFiles   = row("renamed_files", Warning, "$files renamed since the last run, so only new records are read: $old is now $file")
 	AssumedRenamed = row("assumed_renamed", Notice,
 		"$file begins with all that was read of $old, which is gone, so it counts as that file: those records are not read again")
+	PartsReplaced = row("parts_replaced", Notice,
+		"new part files have replaced all that the stream has read in $folder: if they are new totals or an overwrite, it now reads the same records again")
 	InputRebuilt = row("input_rebuilt", Error,
 		"new part files have replaced those that earlier runs have read in $folder, as by new totals or an overwrite: if the new files repeat no "+
 			"record, $1 adds them; otherwise $2 deletes this job's result and reads all input again, as a job over totals must in each run",
@@ -338,6 +343,7 @@ var (
 	UnitedFiles      = row("united_files", Warning, "united files that differ by column name: $difference")
 	ChangedOnRead    = row("changed_on_read", Warning, "the column \"$column\" $change")
 	ChangedForPython = row("changed_for_python", Notice, "the column \"$column\" $change in Python")
+	RoundedArgument  = row("rounded_argument", Warning, "the macro's parameter $parameter rounds any argument that has more decimals, which DuckDB would refuse: cast the argument in the macro's body if you want that")
 	LostForms        = row("lost_forms", Notice, "a query may return its arrays, tensors, tuples and sets as plain lists, because DuckDB doesn't show where its columns come from")
 	MissingForQuery  = row("missing_for_query", Notice, "a query reads the column \"$column\" as NULL where a function's results lack it")
 	TypesForQuery    = row("types_for_query", Notice, "the column \"$column\" was both $types in a query over a function's results, so the answer may depend on the batches: declare the function's columns (--columns, or columns= in Python)")
@@ -551,6 +557,9 @@ var (
 
 // The notes about a program's processes.
 var (
+	PipelineStatus = row("pipeline_status", Warning,
+		"$program printed messages, but only the last program of a pipe decides whether it has succeeded: with $1, any program in it can fail the run",
+		setBy("stages[].command_options.shell", "bash", "shell", "bash"))
 	ChildKilled = row("child_killed", Notice,
 		"$program left a child running ($child), which was killed: if its work matters, end the script with wait")
 	ChildAwaited = row("child_awaited", Notice,

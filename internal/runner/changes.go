@@ -45,7 +45,7 @@ func fingerprintWith(spec *pb.JobSpec, files []*workpb.Fragment) fingerprint {
 	}
 	for _, stage := range jobspec.Stages(spec) {
 		if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok {
-			f.Code[path] = hashOf([]byte(cmp.Or(directive(stage, "version"), stage.GetPythonOptions().GetModule())))
+			f.Code[path] = hashOf([]byte(cmp.Or(jobspec.Directive(stage, "version"), stage.GetPythonOptions().GetModule())))
 		}
 	}
 	hash := sha256.New()

@@ -3,7 +3,6 @@ package runner
 import (
 	"os"
 	"path/filepath"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -11,23 +10,10 @@ import (
 
 func isGenerated(stage *pb.Stage) bool { return jobspec.IsGenerated(stage.GetPython()) }
 
-// directive returns the value of "# millrace-NAME: VALUE" among the comments that begin a generated module.
-func directive(stage *pb.Stage, name string) string {
-	for line := range strings.Lines(stage.GetPythonOptions().GetModule()) {
-		if !isGenerated(stage) || !strings.HasPrefix(line, "#") {
-			break
-		}
-		if value, ok := strings.CutPrefix(line, "# millrace-"+name+":"); ok {
-			return strings.TrimSpace(value)
-		}
-	}
-	return ""
-}
-
 // attachments returns the files that a job's generated modules need on every worker.
 func attachments(spec *pb.JobSpec) (paths []string) {
 	for _, stage := range jobspec.Stages(spec) {
-		if path := directive(stage, "attach"); path != "" {
+		if path := jobspec.Directive(stage, "attach"); path != "" {
 			paths = append(paths, path)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // A comment in a user's file must not upload another file.
@@ -14,7 +15,7 @@ func TestOnlyTheStartOfAGeneratedModuleHasDirectives(t *testing.T) {
 		{"script.py:f", "# millrace-attach: /a\n", ""},
 	} {
 		stage := &pb.Stage{Processor: &pb.Stage_Python{Python: c.function}, PythonOptions: &pb.PythonOptions{Module: c.module}}
-		if got := directive(stage, "attach"); got != c.want {
+		if got := jobspec.Directive(stage, "attach"); got != c.want {
 			t.Errorf("%+v: got %q", c, got)
 		}
 	}

@@ -66,7 +66,7 @@ func checkWithoutSession(rec *record.Record, spec *pb.JobSpec, stage *pb.Stage) 
 	case !isGenerated(stage):
 		return nil
 	case !spec.GetIncremental():
-	case !jobspec.GoesToClient(spec.GetSink()) && directive(stage, "attach") == "":
+	case !jobspec.GoesToClient(spec.GetSink()) && jobspec.Directive(stage, "attach") == "":
 		return nil
 	case rec.Committed == nil:
 		wayOut = "repeat that call"

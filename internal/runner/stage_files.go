@@ -45,7 +45,7 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 		}
 		isLocal := isPython || !filepath.IsAbs(word)
 		for _, path := range append(localImports(word, folders...), word) {
-			if slices.Contains(scripts, path) || slices.Contains(scriptExtensions, strings.ToLower(filepath.Ext(path))) {
+			if slices.Contains(scripts, path) || jobspec.IsScript(path) {
 				files.code = append(files.code, path)
 			}
 			if info, err := os.Stat(path); isLocal && err == nil && info.Mode().IsRegular() {
@@ -57,9 +57,6 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 }
 
 func pythonPath() []string { return filepath.SplitList(os.Getenv("PYTHONPATH")) }
-
-// scriptExtensions mark source code. Other files that a command names may be its output.
-var scriptExtensions = strings.Fields(".py .so .sh .bash .zsh .awk .sed .jq .pl .rb .js .mjs .ts .r .jl .lua .php .jar .go .sql")
 
 // varies stands for a placeholder or a variable in a word. No path has this byte.
 const varies = "\x00"

@@ -100,14 +100,18 @@ func TestKeysAndBadMessages(t *testing.T) {
 
 func TestANoteTellsOfDefaultsAndRenamedFields(t *testing.T) {
 	const record = `{"type": "record", "name": "R", "fields": [{"name": "id", "type": "null"}, %s]}`
+	const nested = `, {"name": "at", "type": ["null", {"type": "record", "name": "A", "fields": [%s]}]}`
 	const message = `syntax = "proto3"; message M { int32 id = 1; %s }`
 	for _, c := range []struct {
 		kind                 sr.SchemaType
+		value                []byte
 		form, earlier, later string
 	}{
-		{sr.TypeAvro, record, `{"name": "old", "type": "int"}`, `{"name": "new", "type": "int", "aliases": ["old"]},
-			{"name": "unit", "type": "string", "default": ""}, {"name": "note", "type": ["null", "int"], "default": null}`},
-		{sr.TypeProtobuf, message, "int32 old = 2;", "int32 new = 2; string unit = 3; optional int32 note = 4;"},
+		{sr.TypeAvro, []byte{0, 0, 0, 0, 1, 0, 0}, record, `{"name": "old", "type": "int"}` + fmt.Sprintf(nested, `{"name": "zip", "type": "int"}`), `{"name": "new", "type": "int", "aliases": ["old"]},
+			{"name": "unit", "type": "string", "default": ""}, {"name": "note", "type": ["null", "int"], "default": null}` +
+			fmt.Sprintf(nested, `{"name": "code", "type": "int", "aliases": ["zip"]}`)},
+		{sr.TypeProtobuf, []byte{0, 0, 0, 0, 1, 0}, message, "int32 old = 2; A at = 5; message A { int32 zip = 1; }",
+			"int32 new = 2; string unit = 3; optional int32 note = 4; A at = 5; message A { int32 code = 1; M outer = 2; }"},
 	} {
 		registry := srfake.NewRegistry()
 		for i, fields := range []string{c.earlier, c.later} {
@@ -120,11 +124,11 @@ func TestANoteTellsOfDefaultsAndRenamedFields(t *testing.T) {
 		var told []*pb.Note
 		d.Note = func(n *pb.Note) { told = append(told, n) }
 		for range 2 {
-			if _, _, err := d.Decode(t.Context(), &kgo.Record{Topic: "t", Value: []byte{0, 0, 0, 0, 1, 0}}, reader.JSON, nil); err != nil {
+			if _, _, err := d.Decode(t.Context(), &kgo.Record{Topic: "t", Value: c.value}, reader.JSON, nil); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if len(told) != 1 || note.EarlierSchema.In(told).GetValues()["fields"] != `new (earlier old), unit (default "")` {
+		if len(told) != 1 || note.EarlierSchema.In(told).GetValues()["fields"] != `new (earlier old), unit (default ""), at.code (earlier zip)` {
 			t.Errorf("%v: %v", c.kind, told)
 		}
 	}

@@ -93,8 +93,34 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 		if united.GetType() == "DOUBLE" && (strings.HasSuffix(own, "BIGINT") || strings.HasPrefix(own, "DECIMAL")) {
 			united.Rounds = true
 		}
+		if reader.ParseNested(own).Kind != "" && mayRound(own, united.GetType()) { // the reader checks only flat columns
+			p.source.Note(note.ChangedOnRead.New("column", c.GetName(),
+				"change", fmt.Sprintf("is %.200s in some files, and is read as %.200s, which rounds numbers with many digits", own, united.GetType())))
+		}
 	}
 	return err
+}
+
+// mayRound reports whether a cast turns exact numbers into floats with fewer digits, at any depth. It matches the
+// fields of structs by name.
+func mayRound(from, to string) bool {
+	a, b := reader.ParseNested(from), reader.ParseNested(to)
+	if a.Kind == "" || a.Kind != b.Kind {
+		isLong := strings.HasSuffix(from, "BIGINT") || strings.HasPrefix(from, "DECIMAL")
+		return to == "DOUBLE" && isLong || to == "FLOAT" && (isLong || strings.HasSuffix(from, "INTEGER"))
+	}
+	for i := range a.Types {
+		for k := range b.Types {
+			isSamePart := i == k
+			if a.Kind == "STRUCT" {
+				isSamePart = sqlname.Equal(a.Name(i), b.Name(k))
+			}
+			if isSamePart && mayRound(a.Types[i], b.Types[k]) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // describeParquet lets DuckDB read one file of each shape, unless its answer is known.

@@ -37,15 +37,71 @@ func (p *planner) checkDefinition(ctx context.Context) error {
 		*query = outline
 	}
 	for _, s := range jobspec.Stages(spec) {
+		p.noteChangedCode(s)
 		keepDefinition(s)
 	}
 	asWritten := hashOf(spec) // a file that a command names may come and go
 	for _, s := range jobspec.Stages(spec) {
 		if s.GetCommand() != "" {
-			s.Processor = &pb.Stage_Command{Command: regexp.MustCompile(`[^\s'"=<>|;&()]+`).ReplaceAllStringFunc(s.GetCommand(), p.withoutFolder)}
+			s.Processor = &pb.Stage_Command{Command: commandWord.ReplaceAllStringFunc(s.GetCommand(), p.withoutFolder)}
 		}
 	}
 	return cmp.Or(p.define("the query or command", asWritten, hashOf(spec)), p.define("the form of the output", hashOf(formOf(p.realSpec().GetSink()))))
+}
+
+// commandWord matches a word of a command that may name a file.
+var commandWord = regexp.MustCompile(`[^\s'"=<>|;&()]+`)
+
+// noteChangedCode tells the user of an incremental job that a stage's Python module or script was edited since the
+// last commit. It doesn't look at the files that those import.
+func (p *planner) noteChangedCode(s *pb.Stage) {
+	if !p.spec.GetIncremental() || p.bookmark.Repeats() {
+		return
+	}
+	compare := func(name, version string) {
+		if version == "" {
+			return
+		}
+		entry, hash := "code of "+name, fmt.Sprintf("%.8x", sha256.Sum256([]byte(version)))
+		if earlier := p.bookmark.Head.GetDefinition()[entry]; earlier != "" && earlier != hash {
+			p.addNote(note.CodeChanged.New("code", name))
+		}
+		p.bookmark.Definition[entry] = hash
+	}
+	if path, function, ok := jobspec.SplitPython(s.GetPython()); ok {
+		compare(filepath.Base(path)+":"+function, jobspec.ModuleVersion(s))
+	}
+	for i, word := range commandWord.FindAllString(s.GetCommand(), -1) {
+		if jobspec.IsScript(word) || i == 0 && strings.HasPrefix(word, "./") {
+			compare(filepath.Clean(word), p.scriptVersion(filepath.Clean(word)))
+		}
+	}
+}
+
+// scriptVersion returns the SHA-256 of a script. It returns "" if the file is large or can't be read.
+func (p *planner) scriptVersion(path string) string {
+	const maxScriptBytes = 4 << 20
+	if upload := p.programUpload(path); upload != nil {
+		return fmt.Sprintf("%x", upload.GetSha256())
+	}
+	if info, err := p.deps.Roots.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxScriptBytes {
+		return ""
+	}
+	text, err := p.deps.Roots.ReadFile(path)
+	if err != nil {
+		return ""
+	}
+	return fmt.Sprintf("%x", sha256.Sum256(text))
+}
+
+// programUpload returns the file that the client has sent for the job's programs under a path, or nil.
+func (p *planner) programUpload(path string) *pb.Upload {
+	for _, u := range p.job.GetUploads() {
+		if u.GetProgram() && (u.GetName() == path || u.GetPath() == path) {
+			return u
+		}
+	}
+	return nil
 }
 
 // checkTimeZone is checkDefinition for the time zone. That often differs between a shell and cron, so it counts only
@@ -101,8 +157,7 @@ func keepDefinition(s *pb.Stage) {
 // as s/a/b/ or a URL.
 func (p *planner) withoutFolder(word string) string {
 	path := filepath.Clean(word)
-	isUpload := func(u *pb.Upload) bool { return u.GetProgram() && (u.GetName() == path || u.GetPath() == path) }
-	if slices.ContainsFunc(p.job.GetUploads(), isUpload) {
+	if p.programUpload(path) != nil {
 		return filepath.Base(word)
 	}
 	if info, err := p.deps.Roots.Stat(path); err == nil && info.Mode().IsRegular() {

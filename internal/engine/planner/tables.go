@@ -34,7 +34,7 @@ func (p *planner) findTables(ctx context.Context) (err error) {
 	if p.catalog, err = catalog.Read(ctx, p.queries, p.spec); err != nil {
 		return err
 	}
-	p.spec = p.catalog.Spec
+	p.spec, p.plan.Notes = p.catalog.Spec, note.Add(p.plan.Notes, p.catalog.Notes...)
 	all := p.catalog.Tables
 	for _, t := range all {
 		if jobspec.IsInputName(t.GetName()) {

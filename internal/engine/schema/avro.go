@@ -38,7 +38,10 @@ func Avro(text string, references []Source) (*Schema, error) {
 		d.value(root)
 		return d.to, d.data, d.err
 	})
-	s.fields = avroFields(text)
+	var tree any
+	if json.Unmarshal([]byte(text), &tree) == nil && s.isRecord {
+		s.fields = avroFields(tree)
+	}
 	return s, nil
 }
 
@@ -87,23 +90,34 @@ func isDecimal(n object) bool {
 	return isNumber && precision > 0 && scale >= 0 && scale <= precision
 }
 
-// avroFields returns the fields of a record's schema; none for another type.
-func avroFields(text string) (fields []field) {
-	var record struct {
-		Fields []struct {
-			Name    string
-			Aliases []string
-			Default json.RawMessage
+// avroFields returns the fields of the records that a type defines, also inside arrays, maps and unions. It doesn't
+// follow references to named types.
+func avroFields(typ any) (fields []field) {
+	if branches, isUnion := typ.([]any); isUnion {
+		for _, branch := range branches {
+			fields = append(fields, avroFields(branch)...)
 		}
 	}
-	json.Unmarshal([]byte(text), &record) //nolint:errcheck // it skips what has another form
-	for _, f := range record.Fields {
-		if string(f.Default) == "null" {
-			f.Default = nil
-		}
-		fields = append(fields, field{name: f.Name, id: f.Name, sources: f.Aliases, fallback: string(f.Default)})
+	n, isObject := typ.(object)
+	if !isObject {
+		return fields
 	}
-	return fields
+	list, _ := n["fields"].([]any)
+	for _, item := range list {
+		attributes, _ := item.(object)
+		name, _ := attributes["name"].(string)
+		f := field{name: name, id: name, parts: avroFields(attributes["type"])}
+		aliases, _ := attributes["aliases"].([]any)
+		for _, alias := range aliases {
+			f.sources = append(f.sources, fmt.Sprint(alias))
+		}
+		if value := attributes["default"]; value != nil {
+			text, _ := json.Marshal(value) // it came from JSON
+			f.fallback = string(text)
+		}
+		fields = append(fields, f)
+	}
+	return slices.Concat(fields, avroFields(n["items"]), avroFields(n["values"]))
 }
 
 // avroKind says how a value is encoded, and which text it gets.

@@ -141,19 +141,26 @@ func (f *ProtoFile) Message(name string) (*Schema, error) {
 		d.message(m)
 		return d.to, nil, d.err
 	})
-	s.Name, s.fields = name, protoFields(all[at].Fields())
+	s.Name, s.fields = name, protoFields(all[at], nil)
 	return s, nil
 }
 
-// protoFields returns a message's fields. A field that can't be unset has a default.
-func protoFields(list protoreflect.FieldDescriptors) (fields []field) {
+// protoFields returns a message's fields. A field that can't be unset has a default. Outer has the
+// messages around this one, so that a message within itself ends the recursion.
+func protoFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) (fields []field) {
+	if m == nil || len(outer) >= maxTypeDepth || slices.Contains(outer, m.FullName()) {
+		return nil
+	}
+	list, outer := m.Fields(), append(outer, m.FullName())
 	for i := range list.Len() {
 		f, value := list.Get(i), protoDecoder{}
 		if !f.HasPresence() && f.Cardinality() != protoreflect.Repeated {
 			value.value(f, f.Default())
 		}
 		number := fmt.Sprint(f.Number())
-		fields = append(fields, field{name: string(f.Name()), id: number, sources: []string{number}, fallback: fmt.Sprintf("%.60s", value.to)})
+		fields = append(fields, field{
+			name: string(f.Name()), id: number, sources: []string{number}, fallback: fmt.Sprintf("%.60s", value.to), parts: protoFields(f.Message(), outer),
+		})
 	}
 	return fields
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -39,6 +40,8 @@ type Catalog struct {
 	// Tables are the named tables, and then the files that the queries name. Each has only its name
 	// and its source.
 	Tables []*workpb.Table
+	// Notes are the warnings about the job's queries.
+	Notes []*pb.Note
 
 	db      derive.Querier
 	files   []namedFiles
@@ -119,6 +122,9 @@ func (c *Catalog) resolve(ctx context.Context, sql *string) error {
 	q, err := c.parse(ctx, *sql)
 	if err != nil {
 		return err
+	}
+	for _, parameter := range q.Rounding {
+		c.Notes = note.Gather(c.Notes, note.RoundedArgument.New("parameter", parameter))
 	}
 	tables := map[*script.Ref]string{}
 	for _, r := range q.Refs {

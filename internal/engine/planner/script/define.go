@@ -3,6 +3,7 @@ package script
 import (
 	"cmp"
 	"context"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -15,6 +16,8 @@ type definitions struct {
 	db     derive.Querier
 	macros map[key][]*macro // each with its overloads
 	names  int              // that expansions have made up so far
+
+	rounding []string // see Query.Rounding
 }
 
 // key identifies a macro or a view.
@@ -42,6 +45,9 @@ type macro struct {
 
 // parameter is a macro's parameter. Its type and its default are SQL, and may be empty.
 type parameter struct{ name, typ, fallback string }
+
+// roundingType matches the names of the integer and decimal types.
+var roundingType = regexp.MustCompile(`(?i)^(u?(tiny|small|big|huge)?int(eger|\d*)|dec(imal)?|numeric|long|short|signed)\b`)
 
 // add reads CREATE [OR REPLACE] [TEMP] MACRO|FUNCTION|VIEW [IF NOT EXISTS] name ….
 func (d *definitions) add(ctx context.Context, s *source, statement span) error {

@@ -33,7 +33,7 @@ func (d *definitions) expand(ctx context.Context, sql string) (*Query, error) {
 		case err != nil:
 			return nil, err
 		case len(edits) == 0:
-			return newQuery(t)
+			return newQuery(t, d.rounding)
 		case depth == maxDepth:
 			return nil, errTooLarge
 		}
@@ -260,6 +260,11 @@ func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []ar
 		return "", t.refuse(name, "the arguments don't fit the macro: call it as %s", strings.Join(signatures, " or "))
 	case 1:
 		bound, _ := fitting[0].bind(arguments)
+		for _, p := range fitting[0].parameters {
+			if roundingType.MatchString(p.typ) {
+				d.rounding = append(d.rounding, p.name+" "+p.typ)
+			}
+		}
 		return d.substitute(fitting[0], bound)
 	}
 	return "", t.refuse(name, "the arguments fit several overloads of the macro, and types can't choose one here: give the overloads different names")

@@ -20,6 +20,9 @@ import (
 type Query struct {
 	// Refs are in the order of the text. References to WITH queries are left out.
 	Refs []*Ref
+	// Rounding lists the parameters of the called macros whose types round a number, such as "n INTEGER".
+	Rounding []string
+
 	tree *tree
 }
 
@@ -39,8 +42,8 @@ type Ref struct {
 }
 
 // newQuery finds the tables of a tree without macros and views.
-func newQuery(t *tree) (*Query, error) {
-	q := &Query{tree: t}
+func newQuery(t *tree, rounding []string) (*Query, error) {
+	q := &Query{Rounding: rounding, tree: t}
 	for _, p := range t.all {
 		r := t.refAt(p)
 		if r == nil {

@@ -288,8 +288,12 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 			"%s ran longer than the %s that the job allows", r.name, a.Calls.Rules().Timeout).TimedOut(a.Calls.Rules().Timeout)}
 	}
 	failure, failed := errors.AsType[*processor.Failure](r.exitFailure(proc))
-	if err := proc.checkShutdown(ctx, failure); err != nil || !failed {
+	if err := proc.checkShutdown(ctx, failure); err != nil {
 		return err
+	}
+	if !failed {
+		r.notePipeline(proc)
+		return nil
 	}
 	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE { // a shell's 126 or 127 may depend on the value
 		failure.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE

@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -144,7 +145,24 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	if err := p.judge(ctx, proc); err != nil {
 		return asFailedRun(err)
 	}
+	p.notePipeline(proc)
 	return outErr
+}
+
+// quotedText matches the parts of a shell script in which | is no pipe, and the operator ||.
+var quotedText = regexp.MustCompile(`(?s)\\.|'[^']*'|"(\\.|[^"\\])*"|\|\|`)
+
+// notePipeline warns that a successful run may hide a failure. /bin/sh reports only the status of a pipe's last
+// program, so text on standard error is the only sign that an earlier program has failed.
+func (p *program) notePipeline(proc *process) {
+	a := proc.report.current()
+	if p.step.GetOptions().GetShell() != pb.Shell_SHELL_SH || a.Note == nil || proc.report.end() == "" {
+		return
+	}
+	script := quotedText.ReplaceAllString(p.argv[len(p.argv)-1], "")
+	if strings.Contains(script, "|") && !strings.Contains(script, "pipefail") {
+		a.Note(note.PipelineStatus.New("program", p.name))
+	}
 }
 
 // asFailedRun marks the failure of a process as that of its run.

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -189,6 +190,7 @@ func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []ar
 	if err := r.findReturned(arrivals, free, continued); err != nil {
 		return nil, err
 	}
+	r.noteReplacedParts(inputs, arrivals, continued)
 	r.release(continued)
 	for i, a := range arrivals {
 		if m := compared.Matches[i]; m.Kind == fileid.Changed && !m.Known.GetGone() && !r.started {
@@ -201,6 +203,34 @@ func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []ar
 		}
 	}
 	return compared.Moved, nil
+}
+
+// noteReplacedParts warns about each folder that has new part files, and none of the known ones. That is what
+// another job's output looks like after an overwrite, or after a run that carries totals.
+func (r *tailer) noteReplacedParts(inputs *source.Inputs, arrivals []arrival, continued []string) {
+	isPart := func(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
+	hasNew, remains := map[string]string{}, map[string]bool{} // by the folder's path; hasNew has its name for the user
+	for i, a := range arrivals {
+		if path := inputs.Path(a.of); isPart(path) && continued[i] == "" {
+			hasNew[location.Dir(path)] = location.Dir(a.of.GetName())
+		} else if isPart(path) {
+			remains[location.Dir(path)] = true
+		}
+	}
+	if len(hasNew) == 0 {
+		return
+	}
+	for _, t := range r.order {
+		if path := inputs.Path(t.of); !t.gone && isPart(path) {
+			remains[location.Dir(path)] = true
+		}
+	}
+	for _, f := range r.to.allKnown().Files {
+		if folder := location.Dir(f.Path); isPart(f.Path) && hasNew[folder] != "" && !remains[folder] {
+			r.to.note(note.PartsReplaced.New("folder", hasNew[folder]).GetText())
+			delete(hasNew, folder)
+		}
+	}
 }
 
 // freeFragments returns the known files that an arrival may continue. A log that was renamed out of the pattern is

@@ -1,7 +1,8 @@
 """Puts the millrace program into the wheel.
 
 By default, Go builds the program for this machine. scripts/release sets WHEEL_PROGRAM to a program
-that it has built, and WHEEL_PLATFORM to that program's platform tag.
+that it has built, WHEEL_PLATFORM to that program's platform tag, and WHEEL_LICENSES to a file with
+the licenses of its libraries.
 """
 
 import os
@@ -25,6 +26,8 @@ class ProgramHook(BuildHookInterface):
         build_data["pure_python"] = False
         build_data["shared_scripts"][str(program)] = "millrace"
         build_data["extra_metadata"][str(clone / "LICENSE")] = "LICENSE"
+        if licenses := os.environ.get("WHEEL_LICENSES"):
+            build_data["extra_metadata"][licenses] = "THIRD_PARTY_LICENSES"
 
     def finalize(self, version, build_data, artifact_path):
         self.folder.cleanup()

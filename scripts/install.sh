@@ -6,6 +6,7 @@
 # FROM is the folder or the https address that has SHA256SUMS and the archives. By default it is the
 # folder of this script. PREFIX names the place to install into, by default ~/.local.
 set -eu
+umask 022 # with sudo and a shared PREFIX, every user may start the program
 
 fail() {
   echo "install.sh: $*" >&2
@@ -15,7 +16,7 @@ fail() {
 # fetch NAME copies a file of the release into the current folder.
 fetch() {
   case $from in
-  https://*) curl --proto =https --fail --silent --show-error --location --output "$1" "$from/$1" ;;
+  https://*) curl --proto =https --fail --silent --show-error --location --speed-time 60 --output "$1" "$from/$1" ;;
   *) cp "$from/$1" "$1" ;;
   esac || fail "can't get $1 from $from: name the folder or address of a release"
 }
@@ -24,6 +25,8 @@ checksum() {
   if command -v sha256sum >/dev/null; then sha256sum "$1"; else shasum -a 256 "$1"; fi
 }
 
+# A piped script has no folder. The working directory may hold another user's files, so it is no default.
+[ -n "${1:-}" ] || [ -f "$0" ] || fail "name the folder or address of a release: sh -s FROM"
 from=${1:-$(dirname "$0")}
 case $from in
 -*) fail "usage: [PREFIX=FOLDER] sh install.sh [FOLDER | https://ADDRESS]" ;;
@@ -32,8 +35,10 @@ https://*) from=${from%/} ;;
 /*) ;;
 *) from=$PWD/$from ;;
 esac
+[ -n "${PREFIX:-}${HOME:-}" ] || fail "HOME is not set: choose a folder with PREFIX=FOLDER"
 prefix=${PREFIX:-$HOME/.local}
 case $prefix in /*) ;; *) prefix=$PWD/$prefix ;; esac
+prefix=${prefix%/}
 
 case $(uname -sm) in
 "Linux x86_64") platform=linux-amd64 ;;
@@ -58,13 +63,15 @@ fetch "$archive"
 
 name=${archive%.tar.gz}
 tar -xzof "$archive" "$name/millrace" "$name/millrace.1"
-"$name/millrace" version >/dev/null || fail "the program doesn't start here, so nothing is installed: it needs glibc 2.28 or later"
+"$name/millrace" version >/dev/null ||
+  fail "the program doesn't start here, so nothing is installed: it needs glibc 2.28 or later, and a PREFIX that is not mounted noexec"
 mv -f "$name/millrace.1" "$prefix/share/man/man1/"
 mv -f "$name/millrace" "$prefix/bin/"
 
 echo "installed $name as $prefix/bin/millrace"
 found=$(command -v millrace) || true
-if [ "$found" != "$prefix/bin/millrace" ]; then
+# shellcheck disable=SC3013 # dash, bash and BusyBox all have -ef
+if [ ! "$found" -ef "$prefix/bin/millrace" ]; then
   [ -z "$found" ] || echo "but your shell starts $found"
   echo "add this line to your shell's profile: export PATH=\"$prefix/bin:\$PATH\""
 fi

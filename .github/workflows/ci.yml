@@ -21,7 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the contract and the upgrade are checked against the last release
+          fetch-depth: 0 # from v1.0.0 on, the contract is checked against the last release
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
@@ -67,4 +67,4 @@ jobs:
         with:
           go-version: "1.26"
       # With CI set, a test fails if one of the tools from .ci/install is missing. -run adds the slow tests.
-      - run: env -u CI go test -run . ./...
+      - run: env -u CI go test -run . -timeout 40m ./...

@@ -9,7 +9,20 @@ permissions:
   contents: read
 
 jobs:
+  version:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Check that the code has the tag's version
+        run: |
+          grep -qxF "const Version = \"${GITHUB_REF_NAME#v}\"" internal/cli/cmd_version.go ||
+            { echo "::error::Version in the code differs from the tag $GITHUB_REF_NAME"; exit 1; }
+
   ci:
+    needs: version
     uses: ./.github/workflows/ci.yml
 
   release:
@@ -26,14 +39,13 @@ jobs:
         with:
           go-version: "1.26"
           cache: false # a release is built from source alone
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
       - uses: mamba-org/setup-micromamba@v2 # for the compilers
       - name: Install the emulator that runs the program for arm64
         run: sudo apt-get update && sudo apt-get install -y qemu-user
       - run: make release
-      - name: Check that the program has the tag's version
-        run: |
-          name=millrace-${GITHUB_REF_NAME#v}-linux-amd64
-          [ -e "dist/$name.tar.gz" ] || { echo "::error::Version in the code differs from the tag $GITHUB_REF_NAME"; exit 1; }
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}

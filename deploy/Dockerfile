@@ -1,14 +1,13 @@
 # syntax=docker/dockerfile:1
-# Coordinator, worker and client in one image, as they are in one program:
+# One image for the coordinator, the worker and the client:
 #
 #   docker build -f deploy/Dockerfile -t millrace .
 #   docker run millrace coordinator --help
 #
-# The home of its user is where a coordinator or a run keeps its jobs unless
-# --store says otherwise: give it a volume (-v millrace:/var/lib/millrace).
-# With that, `run --key NAME` is safe to restart.
-# Programs that jobs run must be in the worker's image: build your own FROM it. They
-# run in sandboxes if the container may make some:
+# Without --store, a coordinator or a run keeps its jobs in the user's home. Give that
+# folder a volume (-v millrace:/var/lib/millrace), and `run --key NAME` is safe to restart.
+# Programs that jobs run must be in the worker's image: build your own FROM this one.
+# Their sandboxes need these options:
 #
 #   docker run --security-opt seccomp=unconfined --security-opt apparmor=unconfined \
 #     --security-opt systempaths=unconfined millrace worker --sandbox on ...
@@ -24,9 +23,8 @@ RUN --mount=type=cache,target=/go/pkg/mod --mount=type=cache,target=/root/.cache
     go build -trimpath -ldflags "-s -w" -o /out/millrace ./cmd/millrace
 
 FROM debian:bookworm-slim
-# libstdc++ is DuckDB's; certificates are for those who bring their own CA;
-# tini hands signals on and buries what programs leave behind; bubblewrap is for
-# their sandboxes.
+# DuckDB needs libstdc++. The certificates verify buckets and web servers. tini forwards
+# signals and reaps orphaned processes. bubblewrap makes the sandboxes.
 RUN apt-get update \
  && apt-get install -y --no-install-recommends bubblewrap ca-certificates libstdc++6 tini \
  && rm -rf /var/lib/apt/lists/* \
@@ -34,7 +32,7 @@ RUN apt-get update \
 COPY --from=build /out/millrace /usr/local/bin/millrace
 USER 10001:10001
 WORKDIR /var/lib/millrace
-# 7400 clients and workers, 7401 gossip (TCP and UDP).
+# A coordinator's ports: 7400 for clients and workers, 7401 for gossip. A worker's gossip uses 7403.
 EXPOSE 7400 7401/tcp 7401/udp
 # SIGTERM drains a worker; a second one ends it at once.
 STOPSIGNAL SIGTERM

@@ -11,9 +11,8 @@ groups:
         annotations:
           summary: No coordinator leads
           description: >-
-            Workers go on with what they have, and nothing new is leased. See whether a
-            coordinator runs, whether Prometheus reaches it, and whether its log speaks of the
-            store.
+            Running batches continue, but no new batch starts. Check that a coordinator runs, that
+            Prometheus reaches it, and whether its log has errors of the store.
 
       - alert: MillraceStoreFails
         expr: millrace_store_failing == 1
@@ -22,9 +21,9 @@ groups:
         annotations:
           summary: The store of {{ $labels.instance }} fails
           description: >-
-            Nothing new is leased or promised until it works again, and then all goes on by
-            itself. The coordinator's log has the error: a full disk, a share that is gone,
-            rights to a bucket that have ended.
+            No new batch starts, and calls are refused. Jobs continue when the store works again.
+            The coordinator's log has the error, such as a full disk, a missing mount, or expired
+            credentials.
 
       - alert: MillraceStoreFills
         expr: millrace_store_free_bytes < 1e9 or predict_linear(millrace_store_free_bytes[6h], 12 * 3600) < 0
@@ -107,18 +106,18 @@ groups:
           description: >-
             `millrace list` shows what runs, and `millrace get --explain ID` says why it waits: no
             worker has the label, the program or the files that it needs, or all that have them
-            are cordoned. It goes on when one joins that fits.
+            are cordoned. The job continues when a suitable worker joins.
 
       - alert: MillraceWorkersQuarantined
         expr: millrace_workers{state="quarantined"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} workers fail what others do"
+          summary: "{{ $value }} workers fail batches that other workers complete"
           description: >-
             `millrace workers` names them, with the reason: a disk that is full, a share that is
-            not mounted, a program of another version. They are tried again now and then; mend
-            them, or drain them.
+            not mounted, a program of another version. Each gets an occasional test batch.
+            Repair or drain them.
 
       - alert: MillraceWorkersCrash
         expr: sum(increase(millrace_worker_crashes_total[15m])) > 10
@@ -136,9 +135,9 @@ groups:
         annotations:
           summary: More attempts at batches fail than succeed
           description: >-
-            The dashboard shows how they end; `millrace get ID` says what was said of each job's
-            last failure. killed_memory asks for more memory for each slot, expired for a look at
-            workers that vanish, input_gone for one at what they mount.
+            The dashboard shows the outcomes, and `millrace get ID` a job's last failure. For
+            killed_memory, give each slot more memory. For expired, look for workers that die or
+            lose the network. For input_gone, check the workers' mounts.
 
       - alert: MillraceLogSlow
         expr: histogram_quantile(0.9, rate(millrace_log_write_seconds_bucket[10m])) > 1
@@ -157,9 +156,8 @@ groups:
         annotations:
           summary: "{{ $value }} calls wait for the coordinator {{ $labels.instance }}"
           description: >-
-            From 4,096 on they are refused, and clients try again. The calls by method show who asks
-            so much; more processors help only if the process has all of one (--pprof says what it
-            does).
+            From 4,096 on they are refused, and clients try again. The dashboard shows the calls by
+            method. If the process keeps a whole core busy, take a profile with --pprof.
 
       - alert: MillraceCertificateEnds
         expr: millrace_certificate_expiry_timestamp_seconds - time() < 3 * 86400
@@ -168,8 +166,8 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}
           description: >-
-            Then new connections fail. Put a new one in the place of the old one's files: it is
-            read by itself. Where certificates live for days alone, lower the limit.
+            After that, new connections fail. Replace the certificate's files, and the process reloads
+            them. If your certificates last only a few days, lower this alert's threshold.
 
       - alert: MillraceDown
         expr: up{job=~"millrace.*"} == 0
@@ -178,5 +176,5 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer Prometheus"
           description: >-
-            The process has ended, or its --metrics address is not reached, or it takes a
-            certificate that Prometheus does not show.
+            The process has ended, Prometheus can't reach its --metrics address, or Prometheus
+            lacks a client certificate.

@@ -58,6 +58,7 @@ jobs:
 
   macos:
     runs-on: macos-15
+    continue-on-error: ${{ github.ref_type == 'tag' }} # a release has no program for macOS
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5

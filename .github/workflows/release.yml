@@ -49,4 +49,6 @@ jobs:
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}
-        run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --title "Millrace ${GITHUB_REF_NAME#v}" --notes-file CHANGELOG.md
+        run: >
+          gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --title "Millrace ${GITHUB_REF_NAME#v}"
+          --notes-file CHANGELOG.md --prerelease=${{ contains(github.ref_name, '-') }}

@@ -1,6 +1,5 @@
-// Package millrace_test holds the rules of the whole repository that a test can
-// check: the directions of imports, the size of the public API, that every package
-// says what it decides, and that no test waits by sleeping.
+// Package millrace_test checks rules for the whole repository: the directions of imports, the size of the public
+// API, that every package says what it decides, and that no test waits by sleeping.
 package millrace_test
 
 import (
@@ -57,7 +56,7 @@ func list(t *testing.T) []pkg {
 	}
 }
 
-// The pure packages decide; time, randomness and the world are given to them.
+// Pure packages only decide. They get time, randomness and I/O results as arguments.
 func TestPurePackagesTouchNothing(t *testing.T) {
 	impure := []string{
 		"context", "sync", "sync/atomic", "net", "os", "log", "log/slog",
@@ -84,7 +83,8 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 	}
 }
 
-// clockUses lists uses of the clock: package time may give units, not the hour.
+// clockUses lists uses of the clock. Using the types and units of package time is allowed, but reading the current
+// time is not.
 func clockUses(t *testing.T, dir string) []string {
 	t.Helper()
 	clock := []string{"Now", "Since", "Until", "Sleep", "After", "AfterFunc", "NewTimer", "NewTicker", "Tick"}
@@ -116,8 +116,8 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 	}
 }
 
-// mayImport lists, for each folder, the other folders that its packages may import. A package
-// belongs to the longest folder that holds it. docs/architecture.md has the picture.
+// mayImport lists, for each folder, the other folders that its packages may import. A package belongs to the
+// deepest listed folder that contains it. docs/architecture.md has the picture.
 var mayImport = map[string][]string{
 	"cmd":               {"internal/cli", "worker"},
 	"examples":          {"cmd", "worker", "api"},
@@ -133,7 +133,7 @@ var mayImport = map[string][]string{
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog", "internal/holder"}, base...),
 	"internal/engine": {"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
-	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
+	// The interface of steps is the lowest layer of the engine, and the text reader can be used on its own.
 	"internal/engine/processor": {"internal/needs", "internal/placeholder", "internal/sqlname", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
@@ -176,7 +176,7 @@ var mayImport = map[string][]string{
 
 var (
 	base = []string{"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
-	// contract may be imported wherever api may.
+	// contract lists the packages that may be imported wherever api may be.
 	contract  = []string{"internal/formats", "internal/note", "internal/advice", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
@@ -234,7 +234,7 @@ func TestRunnerPrintsNothing(t *testing.T) {
 	}
 }
 
-// publicPackages are the Go API. Every other package that a user can import must say that it isn't.
+// publicPackages are the Go API. Every other importable package must say in its comment that it is not public.
 var publicPackages = []string{"api", "api/millracev1", "cmd/cli", "worker"}
 
 func TestFewPackagesCanBeImported(t *testing.T) {
@@ -254,10 +254,12 @@ func TestFewPackagesCanBeImported(t *testing.T) {
 	}
 }
 
-// Every name of package api is a promise. A name that the reference has no use for belongs under internal/.
+// Every exported name of package api is a compatibility promise. A name that the API reference doesn't mention
+// belongs under internal/.
 func TestTheReferenceHasEveryNameOfTheAPI(t *testing.T) {
 	code := strings.Join(regexp.MustCompile("`[^`\n]+`").FindAllString(read(t, "docs/reference/api.md"), -1), " ")
-	documented := append(regexp.MustCompile(`\w+`).FindAllString(code, -1), "String", "Read", "WriteTo", "GRPCStatus") // of standard interfaces
+	// The methods of standard interfaces need no documentation.
+	documented := append(regexp.MustCompile(`\w+`).FindAllString(code, -1), "String", "Read", "WriteTo", "GRPCStatus")
 	for _, path := range goFiles(t, "api", shipped) {
 		if filepath.Dir(path) != "api" {
 			continue
@@ -323,8 +325,8 @@ func TestEveryPackageSaysWhatItDecides(t *testing.T) {
 	}
 }
 
-// The lists "Where each rule is" name a declaration and its file. The file's path starts at the
-// list's own folder, or at the root.
+// Each entry in a "Where each rule is" list names a declaration and its file, and both must exist. The file's path
+// is relative to the list's own folder, or to the repository's root.
 func TestListedRulesExist(t *testing.T) {
 	named := regexp.MustCompile(`(\w+) in ([\w/]+\.go)`)
 	unwrap := strings.NewReplacer("\n//     ", " ", "`", "")
@@ -367,8 +369,7 @@ func TestNoTestSleeps(t *testing.T) {
 	}
 }
 
-// Workers open a job's files through package roots, which keeps to the data roots and never
-// blocks on a pipe.
+// Workers open a job's files through package roots, which stays within the data roots and never blocks on a pipe.
 func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	exempt := []string{ // these open only the worker's own files
@@ -392,7 +393,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	}
 }
 
-// The program gets DuckDB only from duckdb.Open, which locks it, and never turns off a defence.
+// The program opens DuckDB only through duckdb.Open, which locks it down, and never turns off a security setting.
 func TestEveryDuckDBIsLocked(t *testing.T) {
 	const folder = "internal/engine/duckdb/"
 	only := map[string][]string{ // the files in which each pattern may occur
@@ -414,8 +415,8 @@ func TestEveryDuckDBIsLocked(t *testing.T) {
 	}
 }
 
-// Package sqlname compares names. The functions of package strings take Ö and ö for one letter, and DuckDB
-// doesn't.
+// Names must be compared with package sqlname. Package strings treats Ö and ö as the same letter when it ignores
+// case, but DuckDB doesn't.
 func TestNamesAreComparedAsInDuckDB(t *testing.T) {
 	for function, folders := range map[string][]string{
 		"EqualFold": {"api", "internal/engine"},
@@ -431,7 +432,7 @@ func TestNamesAreComparedAsInDuckDB(t *testing.T) {
 	}
 }
 
-// A new value of a proto enum gets the next number, whatever it means.
+// Code must not compare proto enums by order, because a new value gets the next number regardless of its meaning.
 func TestEnumsHaveNoOrder(t *testing.T) {
 	// Package plan has short names for two enums.
 	constant := regexp.MustCompile(`^((\w+\.)?[A-Z][a-z]\w*_[A-Z]+_[A-Z0-9_]+|plan\.(Kind|Class)[A-Z]\w*)$`)

@@ -7,8 +7,8 @@ import (
 )
 
 // Confirm tells an incremental job that the caller has stored its whole result. Without this call, the next run
-// reads the same input again. Job is the status at the job's end. The receipt, of at most 4 KiB, may be nil; the
-// next run's status has it. After an error of code Conflict, discard the result.
+// reads the same input again. Pass the job's final status as job. The receipt is optional caller data of at most 4
+// KiB, which appears in the status of the next run. If the error has the code Conflict, discard the result.
 //
 // Confirm does nothing for a job that needs no confirmation.
 func (c *Client) Confirm(ctx context.Context, job *pb.Job, receipt []byte) error {
@@ -19,7 +19,7 @@ func (c *Client) Confirm(ctx context.Context, job *pb.Job, receipt []byte) error
 	return clientError(err)
 }
 
-// Bookmarks returns all bookmarks that the caller may see, by ID.
+// Bookmarks returns all bookmarks that the caller may see, sorted by ID.
 func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 	var all []*pb.Bookmark
 	for after := ""; ; after = all[len(all)-1].GetId() {
@@ -33,7 +33,8 @@ func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 	}
 }
 
-// RemoveBookmark deletes a bookmark, and the jobs that it keeps for their set-aside records. Its output stays.
+// RemoveBookmark deletes a bookmark, along with the jobs that were kept because of their dead letters. It doesn't
+// delete the output that those jobs wrote.
 func (c *Client) RemoveBookmark(ctx context.Context, id string) error {
 	_, err := c.jobs.RemoveBookmark(ctx, &pb.RemoveBookmarkRequest{Id: id})
 	return clientError(err)

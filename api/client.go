@@ -35,12 +35,12 @@ func (c *Client) Close() error {
 	return c.leader.Close()
 }
 
-// AllowStale returns a client for polling, which shares c's connections. The leader answers its
-// Get, List, Find, Workers and Fleet from memory, without a write to the store.
-// Around a failover, an answer may be outdated, or show a change that is then lost.
+// AllowStale returns a client for polling, which shares c's connections. The leader answers this client's Get,
+// List, Find, Workers and Fleet calls from memory, without writing to the store. Around a failover, an answer may
+// be outdated, or show a change that is then lost.
 //
-// Its reads of results, logs and dead letters write nothing either. So they don't delay a job's
-// expiry, and don't use up a result that can be read once.
+// Reading results, logs and dead letters through this client writes nothing either. Such reads don't delay a job's
+// expiry, and don't consume a read-once result.
 func (c *Client) AllowStale() *Client {
 	polling := *c
 	polling.stale = true
@@ -65,7 +65,7 @@ func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Jo
 	return response.GetJobs(), err
 }
 
-// Page is Find with the number of all jobs that match.
+// Page is like Find, but also returns the total number of matching jobs.
 func (c *Client) Page(ctx context.Context, filter *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
 	request := &pb.ListJobsRequest{AllowStale: c.stale}
 	proto.Merge(request, filter)
@@ -110,8 +110,8 @@ func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, er
 	return c.RetryWith(ctx, &pb.RetryJobRequest{Id: id})
 }
 
-// RetryWith is Retry with changes to the job. It sets the missing hashes of request.Programs. If the
-// returned job is uploading, call Upload with those files.
+// RetryWith is like Retry, but also applies changes to the job. It fills in the missing hashes of
+// request.Programs. If the returned job is waiting for uploads, call Upload with those programs.
 func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
 	if err := hashUploads(ctx, request.GetPrograms()); err != nil {
 		return nil, clientError(err)
@@ -126,7 +126,7 @@ func (c *Client) Remove(ctx context.Context, id string) error {
 	return clientError(err)
 }
 
-// clientError is AsError with the result type error, so that nil doesn't become a non-nil
+// clientError calls AsError and returns the result as an error. It keeps a nil *Error from becoming a non-nil
 // interface.
 func clientError(err error) error {
 	if err == nil {

@@ -78,7 +78,7 @@ func TestErrorsCrossProcesses(t *testing.T) {
 	failure := &pb.Failure{Message: "exit status 3", ExitStatus: 3, Detail: "boom"}
 	for code := range Code(len(codeInfos)) {
 		if code == NotLeader {
-			continue // the client follows this error instead of returning it
+			continue // the client follows the redirect instead of returning this error
 		}
 		sent := &Error{Code: code, Message: "why", Leader: "there:1", Failure: failure}
 		f := &fakeCoordinator{submit: func(*pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {

@@ -24,7 +24,8 @@ const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 func Dial(addr string, options ...DialOption) (*Client, error) {
 	all := []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDisableServiceConfig(), // or each connection first waits for a TXT record from DNS
+		// Without this option, each connection first waits for a DNS TXT lookup.
+		grpc.WithDisableServiceConfig(),
 		grpc.WithDefaultCallOptions(
 			grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
@@ -47,7 +48,7 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 // DialOption is an option of [Dial]. A later option overrides an earlier one.
 type DialOption struct {
 	grpc []grpc.DialOption
-	err  error // Dial returns it
+	err  error // returned by Dial
 }
 
 // WithGRPC passes options to gRPC, such as an interceptor or a dialer.
@@ -80,7 +81,7 @@ func WithTLS(files TLSFiles) DialOption {
 	var lastValid atomic.Pointer[mtls.Keys]
 	lastValid.Store(keys)
 	reload := func() *mtls.Keys {
-		if keys, err := mtls.Files(files).Read(); err == nil { // a renewal may have replaced only one file so far
+		if keys, err := mtls.Files(files).Read(); err == nil { // on error, keep the old keys: a renewal may be half written
 			lastValid.Store(keys)
 		}
 		return lastValid.Load()

@@ -44,7 +44,7 @@ func TestTLSAcceptsOnlyACoordinatorOfTheCA(t *testing.T) {
 	otherKeys := t.TempDir()
 	check(identity.MakeCA(otherKeys, time.Hour))
 	issue(otherKeys, identity.Client)
-	// A check of the host name would accept this server.
+	// This server has the right host name, so checking only the host name would accept it.
 	worker := must(identity.Issue(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
 	impostor := serve(t, grpc.Creds(must(identity.Open(worker)).ServerCredentials()))
 

@@ -87,7 +87,7 @@ type Error struct {
 	Leader string
 	// Failure is the cause of a job's failure, if Code is Failed.
 	Failure *pb.Failure
-	// Note has the kind and the remedies of a refusal. It may be nil.
+	// Note says why the request was refused and how to fix it. It may be nil.
 	Note *pb.Note
 	// Answered is true if a coordinator sent the error, and false if it arose locally or in
 	// the transport.
@@ -198,8 +198,8 @@ func (e *Error) addInfo(info *errdetails.ErrorInfo) {
 	e.Leader, e.Answered = info.GetMetadata()["leader"], true
 }
 
-// statusCode maps a status without Millrace's details, from gRPC itself or another server, to
-// a Code. If several codes share the status, it returns the first.
+// statusCode returns the Code for a gRPC status that lacks Millrace's details, because it comes from gRPC itself
+// or from another server. If several Codes map to the same gRPC code, it returns the first.
 func statusCode(c codes.Code) Code {
 	switch c {
 	case codes.OutOfRange, codes.Unimplemented:

@@ -20,7 +20,7 @@ func (c *Client) Fleet(ctx context.Context) (*pb.ListWorkersResponse, error) {
 	return c.FleetFor(ctx, nil)
 }
 
-// FleetFor is Fleet, but counts the wanted workers of one kind.
+// FleetFor is like Fleet, but the number of wanted workers covers only the given kind of worker.
 func (c *Client) FleetFor(ctx context.Context, kind *pb.WorkerKind) (*pb.ListWorkersResponse, error) {
 	response, err := c.fleet.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.stale, Kind: kind})
 	return response, clientError(err)
@@ -33,9 +33,9 @@ func (c *Client) ReportPool(ctx context.Context, request *pb.ReportPoolRequest) 
 	return response, clientError(err)
 }
 
-// Drain asks workers to finish their running leases, return their queued ones, and leave.
-// Running leases get the time within, or 30 s if it is negative. Drain returns the selected
-// workers without waiting for them.
+// Drain asks workers to finish their running leases, return their queued leases, and leave. The argument within is
+// the time limit for running leases; a negative value means 30 s. Drain returns the selected workers without
+// waiting for them.
 func (c *Client) Drain(ctx context.Context, selector *pb.WorkerSelector, within time.Duration) ([]*pb.Worker, error) {
 	request := &pb.DrainWorkersRequest{Workers: selector}
 	if within >= 0 {
@@ -57,8 +57,8 @@ func (c *Client) DrainCoordinator(ctx context.Context) (leader, next string, err
 	return response.GetEnds(), response.GetNext(), clientError(err)
 }
 
-// DescribeCoordinator returns the state of the coordinator that answers, leader or standby. To
-// ask a certain one, dial only its address.
+// DescribeCoordinator returns the state of the coordinator that answers, leader or standby. To ask a specific
+// coordinator, pass only its address to Dial.
 func (c *Client) DescribeCoordinator(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
 	response, err := c.fleet.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{})
 	return response, clientError(err)

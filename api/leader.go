@@ -16,9 +16,9 @@ import (
 	"google.golang.org/grpc/stats"
 )
 
-// leaderConn is a gRPC connection that follows the leader. Calls go to the current address. If
-// that coordinator is a standby or unreachable, they move to the leader that it names, or else
-// to the next address.
+// leaderConn is a gRPC connection that follows the leader. Calls go to the current address. If that coordinator is
+// a standby or is unreachable, leaderConn switches to the leader's address if the error names it, and otherwise to
+// the next address in the list.
 type leaderConn struct {
 	options  []grpc.DialOption
 	answered atomic.Bool // a coordinator has answered at least once
@@ -64,8 +64,8 @@ func (l *leaderConn) current() (*grpc.ClientConn, string) {
 	return l.conns[l.target], l.target
 }
 
-// failOver switches to another coordinator if an error from an address calls for it, unless a
-// concurrent call has already switched.
+// failOver switches to another coordinator if err, which came from address, shows that this is necessary. It does
+// nothing if a concurrent call has already switched.
 func (l *leaderConn) failOver(address string, err error) {
 	e := AsError(err)
 	if e.Code != NotLeader && e.Code != Unavailable {
@@ -205,8 +205,8 @@ func (r *backoff) wait(ctx context.Context) bool {
 	}
 }
 
-// shouldReconnect reports whether to reopen a stream after an error, and backs off if so.
-// Connected means that this or an earlier stream has delivered data.
+// shouldReconnect reports whether to reopen a stream after an error, and backs off if so. The flag connected says
+// whether this stream or an earlier one has delivered data.
 func (c *Client) shouldReconnect(ctx context.Context, err error, connected bool, r *backoff) bool {
 	retryable := connected && CodeOf(err) == Unavailable || c.leader != nil && c.leader.retryable(err, r)
 	return retryable && r.wait(ctx)

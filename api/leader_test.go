@@ -28,7 +28,7 @@ type cluster struct {
 	keys          []string
 	lostResponses int // submissions whose response is lost
 	result        []*pb.ReadResultResponse
-	cut           int // messages of a result that are sent before the connection breaks
+	cut           int // how many result messages are sent before the connection breaks
 }
 
 // member is the coordinator at one address.

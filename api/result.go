@@ -23,7 +23,7 @@ type Result struct {
 
 	header *pb.ResultHeader // nil before the first message
 	data   []byte           // received but not yet read
-	token  []byte           // resumes after data
+	token  []byte           // resume token for the position after data
 	err    error            // the error that ended the result; io.EOF at its normal end
 	retry  backoff
 }
@@ -59,7 +59,7 @@ func (r *Result) Close() error {
 	return nil
 }
 
-// receive replaces data with the next message's, and reconnects if necessary.
+// receive reads the next message into r.data, and reconnects if necessary.
 func (r *Result) receive() error {
 	for r.err == nil {
 		message, err := r.next()

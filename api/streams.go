@@ -57,7 +57,8 @@ func Finished(state pb.JobState) bool {
 	return state == pb.JobState_JOB_STATE_DONE || state == pb.JobState_JOB_STATE_PARTIAL
 }
 
-// HasResult reports whether a job has finished, now or before a retry that failed or was cancelled.
+// HasResult reports whether a job has a result: either it has finished, or it had finished before a retry that
+// then failed or was cancelled.
 func HasResult(job *pb.Job) bool { return Finished(job.GetState()) || job.GetHasEarlierResult() }
 
 // Watch yields a job's current state, and then each change until the job ends. After the first
@@ -101,7 +102,8 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 // Conflict if letters were retried or dropped during the read.
 func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadLetter, error] {
 	return func(yield func(*pb.DeadLetter, error) bool) {
-		received, delivered := 0, 0 // letters of the current stream, and letters that the caller has
+		// received counts the letters of the current stream; delivered counts all letters yielded to the caller.
+		received, delivered := 0, 0
 		request := &pb.ReadDeadLettersRequest{Id: id, AllowStale: c.stale}
 		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
 			received = 0

@@ -36,8 +36,8 @@ func Rereading() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Rereads = true }
 }
 
-// ReplacingFile declares that the client will replace an existing file with the result. Unless the job
-// limits its bad records, a failed run of a program then fails it.
+// ReplacingFile declares that the client will overwrite an existing file with the result. Any failed run of a
+// program then fails the job, unless the job sets a limit on bad records.
 func ReplacingFile() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.ReplacesFile = true }
 }
@@ -59,8 +59,8 @@ func Replacing(id string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Replaces = id }
 }
 
-// InLocalTimeZone declares that the job's time zone is this machine's, and not the user's choice. The job
-// of a used key then keeps its own zone.
+// InLocalTimeZone declares that the job's time zone was taken from this machine, and not chosen by the user. If a
+// job with the same key already exists, that job keeps its own time zone.
 func InLocalTimeZone() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.LocalTimeZone = true }
 }
@@ -73,7 +73,8 @@ func (c *Client) Submit(ctx context.Context, spec *pb.JobSpec, key string, optio
 	return response.GetJob(), err
 }
 
-// Ensure is Submit with the whole answer, which says whether the key's job existed, and was retried.
+// Ensure is like Submit, but returns the full response, which says whether a job with this key already existed and
+// whether it was retried.
 func (c *Client) Ensure(ctx context.Context, spec *pb.JobSpec, key string, options ...SubmitOption) (*pb.SubmitJobResponse, error) {
 	request := &pb.SubmitJobRequest{Spec: spec, Key: key}
 	if key != "" || !jobspec.GoesToClient(spec.GetSink()) {
@@ -82,8 +83,8 @@ func (c *Client) Ensure(ctx context.Context, spec *pb.JobSpec, key string, optio
 	return c.submit(ctx, request, options)
 }
 
-// Plan adds a job that is done as soon as it is planned. It fails as the job would, for example on a missing
-// file or an unknown column.
+// Plan submits a job that is only planned, not run. It reports the planning errors that the real job would have,
+// such as a missing file or an unknown column.
 func (c *Client) Plan(ctx context.Context, spec *pb.JobSpec, options ...SubmitOption) (*pb.Job, error) {
 	response, err := c.submit(ctx, &pb.SubmitJobRequest{Spec: spec, PlanOnly: true}, options)
 	return response.GetJob(), err

@@ -81,7 +81,7 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	group, sending := errgroup.WithContext(ctx)
 	group.SetLimit(uploadsAtOnce)
 	for i, file := range files {
-		if file.GetSameAs() == 0 || file.GetProgram() { // a retry gives each changed program its own content
+		if file.GetSameAs() == 0 || file.GetProgram() { // skip duplicates, but not programs: a retry may store them separately
 			group.Go(func() error {
 				u := upload{client: c, job: id, index: uint32(i), file: file, sent: sent}
 				return u.run(sending)
@@ -144,7 +144,8 @@ func (u *upload) checkUnchanged(file *os.File) error {
 	return nil
 }
 
-// once sends the file over one stream, and returns the bytes that it reported to sent.
+// once makes one attempt to send the file, over one stream. It returns the number of bytes that it reported to
+// u.sent.
 func (u *upload) once(ctx context.Context, content io.Reader) (n int64, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // abort the stream on errors, so that the server doesn't see a clean end

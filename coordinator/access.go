@@ -37,7 +37,7 @@ type action uint8
 
 const (
 	toRead   action = iota // view it
-	toTake                 // read its result, which deletes a result that is not kept
+	toTake                 // read its result, which consumes a read-once result
 	toChange               // cancel, pause, retry or remove it
 )
 
@@ -82,7 +82,8 @@ func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
 		l.names.name(id), owned.user, l.c.config.Access)
 }
 
-// submitter returns the owner of a new job: the name in the certificate, or else in the request.
+// submitter returns the owner of a new job. The user name comes from the client's certificate, or from the request
+// if there is no certificate.
 func submitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
 	caller, secured := identity.PeerOf(ctx)
 	switch {

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Limits of an attach: the lengths of lists, and of strings in bytes.
+// Limits for a worker's Attach message: list lengths in entries, and string lengths in bytes.
 const (
 	maxName         = 63
 	maxSlots        = 4_096
@@ -29,7 +29,7 @@ const (
 	maxJobsReported = 1_000_000
 )
 
-// workerIntro is the part of an attach that is only for display and probing.
+// workerIntro holds the fields of an Attach message that are used only to display and probe the worker.
 type workerIntro struct {
 	incarnation uint64
 	version     string
@@ -45,7 +45,7 @@ func introOf(ctx context.Context, a *workpb.Attach) workerIntro {
 	return i
 }
 
-// checkAttach validates an attach.
+// checkAttach validates a worker's Attach message.
 func checkAttach(a *workpb.Attach, version string) error {
 	switch {
 	case a == nil:
@@ -66,7 +66,7 @@ func checkAttach(a *workpb.Attach, version string) error {
 	return nil
 }
 
-// checkStoreAccess rejects a worker that can read a private store.
+// checkStoreAccess rejects a worker that has direct access to the store, if Config.PrivateStore forbids that.
 func (c Config) checkStoreAccess(a *workpb.Attach) error {
 	if c.PrivateStore && a.GetReadsPrivateStore() {
 		return rpc.Errorf(api.Forbidden, "worker %s can read the coordinator's store %s, which holds everyone's jobs and results: "+
@@ -80,7 +80,8 @@ func (c Config) checkStoreAccess(a *workpb.Attach) error {
 // addresses and logs.
 func badNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
-// checkProtocol accepts the coordinator's protocol and the one before it.
+// checkProtocol returns an error unless the worker uses the coordinator's protocol version or the previous
+// version.
 func checkProtocol(a *workpb.Attach, own uint32, version string) error {
 	theirs := a.GetProtocol()
 	if theirs == own || theirs != 0 && theirs == own-1 {
@@ -106,7 +107,7 @@ func checkCapacity(a *workpb.Attach) error {
 		return fmt.Errorf("its memory is %d bytes", a.GetMemoryBytes())
 	case len(a.GetVersion()) > maxVersion:
 		return fmt.Errorf("its version has %d bytes; at most %d are allowed", len(a.GetVersion()), maxVersion)
-	case len(a.GetHost()) > protocol.MaxHostBytes || strings.ContainsFunc(a.GetHost(), badNameRune): // a pool passes it to its launcher
+	case len(a.GetHost()) > protocol.MaxHostBytes || strings.ContainsFunc(a.GetHost(), badNameRune): // the host name is passed to a pool's launcher
 		return fmt.Errorf("its host must have at most %d bytes, without slashes and spaces", protocol.MaxHostBytes)
 	case len(a.GetZone()) > maxName:
 		return fmt.Errorf("its zone has %d bytes; at most %d are allowed", len(a.GetZone()), maxName)

@@ -53,7 +53,7 @@ func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkReq
 	return &pb.RemoveBookmarkResponse{}, bookmarkError(r.GetId(), bookmark.Remove(ctx, s.c.config.Store, r.GetId()))
 }
 
-// removeJobsOf removes the jobs that a bookmark keeps, unless a live job uses it.
+// removeJobsOf removes the ended jobs that are kept for a bookmark. It fails if a live job uses the bookmark.
 func (l *leader) removeJobsOf(id string) error {
 	var kept []plan.JobID
 	for _, sj := range l.ledger.State().Jobs {
@@ -75,8 +75,8 @@ func bookmarkOwnership(s *bookmarkpb.State) ownership {
 	return ownership{user: s.GetOwner(), groups: s.GetGroups()}
 }
 
-// permitBookmark returns an error unless a bookmark exists, and a client may perform an action on it. A damaged
-// bookmark has no known owner, so it is left to operators.
+// permitBookmark returns an error unless the bookmark exists and the client may perform the action on it. Only
+// operators may access a damaged bookmark, because its owner is unknown.
 func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action) error {
 	missing := rpc.Errorf(api.NotFound, "there is no bookmark %.80q: see millrace list --bookmarks", id)
 	if !bookmark.IsID(id) {
@@ -96,8 +96,9 @@ func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action)
 	return nil
 }
 
-// coversBookmark reports whether a lease of a running job allows an operation in a bookmark, if that belongs to
-// the job's owner. The planner learns the ID from the output, so it may reach all bookmarks of that user.
+// coversBookmark reports whether a lease of a running job allows an operation on a bookmark's object. It assumes
+// that the bookmark belongs to the job's owner. A planning lease may access all of that user's bookmarks, because
+// the planner first has to read the bookmark's ID from the output.
 func coversBookmark(job *state.Job, stage int, op remote.Op, object string) bool {
 	reads := op == remote.Read || op == remote.List
 	switch {
@@ -115,8 +116,8 @@ func coversBookmark(job *state.Job, stage int, op remote.Op, object string) bool
 	return reads || op == remote.Create && bookmark.IsData(object)
 }
 
-// checkBookmarkOwner returns an error if a bookmark belongs to another user than a job does. Anyone who can write
-// to an output can forge its marker, so the marker gives no access.
+// checkBookmarkOwner returns an error if the bookmark and the job belong to different users. An output's marker
+// alone grants no access, because anyone who can write to the output can forge it.
 func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job plan.JobID) error {
 	owner, known := l.bookmarkOwners.Load(id)
 	if !known {

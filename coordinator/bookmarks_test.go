@@ -40,7 +40,7 @@ func TestOnlyAConfirmedResultCounts(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
 		late, job, forged := w.runWithChange(f, ""), w.runWithChange(f, ""), w.runWithChange(f, "ben")
-		synctest.Wait() // for the deletions after their ends
+		synctest.Wait() // wait for the deletions that follow the jobs' ends
 		id := job.Bookmark.Id
 		w.wantError("removal before a commit", w.client.RemoveBookmark(w.ctx, id), api.NotFound)
 		w.wantError("another user's bookmark", w.client.Confirm(w.ctx, forged, nil), api.Forbidden)

@@ -16,11 +16,11 @@ import (
 // routing says where calls go.
 type routing struct {
 	leader   *leader       // nil unless this coordinator leads
-	reject   error         // the error for calls without a leader; nil while the leader is unknown
+	reject   error         // returned to calls if leader is nil; nil while the leader is unknown
 	replaced chan struct{} // closed when a newer routing is set
 }
 
-// route sends calls to a leader, or rejects them. With neither, calls wait.
+// route sends future calls to l, or rejects them with the given error. If both are nil, calls wait.
 func (c *Coordinator) route(l *leader, reject error) {
 	c.setHealth(leadership, l != nil)
 	before := c.routing.Swap(&routing{l, reject, make(chan struct{})})
@@ -47,15 +47,15 @@ func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	}
 }
 
-// inboxItems is how many calls may wait for the owner. Further calls are rejected, and sessions are
-// slowed down.
+// inboxItems is how many calls may wait for the owner goroutine. When the inbox is full, new calls are rejected
+// and sessions are slowed down.
 const inboxItems = 4_096
 
-// inboxItem is a function for the owner to call.
+// inboxItem is a function for the owner goroutine to call.
 type inboxItem struct {
 	leader *leader // the item is dropped if this term has ended; nil for any term
 	do     func()
-	caller string // the caller that it counts against in queuedCalls; empty for none
+	caller string // the caller charged for it in queuedCalls; may be empty
 }
 
 // post queues f for the owner, on a leader or a standby. It waits for room in the inbox.
@@ -116,7 +116,8 @@ func (l *leader) post(ctx context.Context, f func()) error {
 	}
 }
 
-// later is post for cleanup that must run even after its call has ended.
+// later is like post, but ignores cancellation. It is for cleanup that must run even after the gRPC call has
+// ended.
 func (l *leader) later(f func()) {
 	_ = l.post(context.Background(), f) // it fails only when the term is over
 }
@@ -140,7 +141,8 @@ func allowsStale(ctx context.Context) bool {
 	return allowed
 }
 
-// askAgain is ask for a stream that is already admitted. It waits if the inbox is full.
+// askAgain is like ask, but waits instead of failing if the inbox is full. It is for streams that are already
+// admitted.
 func askAgain[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return answered(ctx, l, l.post, f)
 }
@@ -164,7 +166,7 @@ func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.
 	})
 }
 
-// answered has the owner call f. Send queues the call.
+// answered runs f in the owner goroutine and waits for its result, as described at ask. It uses send to queue f.
 func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, f func() (T, error)) (T, error) {
 	var none, value T
 	var refusal error
@@ -204,7 +206,7 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 	}
 }
 
-// during returns a context that also ends with a period, and then has the period's cause.
+// during returns a child of ctx that is also cancelled when period ends, with period's cause.
 func during(ctx, period context.Context) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	detach := context.AfterFunc(period, func() { cancel(context.Cause(period)) })
@@ -244,9 +246,10 @@ func (g *gate) close() {
 	g.inside.Wait()
 }
 
-// serveCall runs each part of a stream's handler in a goroutine. It returns when a part returns, the
-// stream ends or the period ends. The handler must return then, because only that unblocks a part in
-// Send or Recv. The period is the term for a worker, and the healthy period for a client.
+// serveCall runs each part of a stream's handler in its own goroutine. It returns as soon as any part returns, the
+// stream ends or the period ends. The handler must then return too, because nothing else unblocks a part that
+// waits in Send or Recv. For a worker's stream, period is the leader's term. For a client's stream, it is the
+// current healthyPeriod.
 func (l *leader) serveCall(stream, period context.Context, parts ...func(ctx context.Context) error) error {
 	if period.Err() != nil {
 		return clientError(context.Cause(period))

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// A leader whose store fails may be deposed before a waiting call wakes up. The call's facts may be
-// in the log all the same.
+// A leader whose store fails may be deposed before a waiting call wakes up. The call's facts may still have
+// reached the log, so its outcome is unknown.
 func TestCallIsUnsureAfterAStoreFailureThatEndsTheTerm(t *testing.T) {
 	l := &leader{dispatcher: &dispatch.Dispatcher{}}
 	l.ctx, l.end = context.WithCancelCause(t.Context())

@@ -26,9 +26,9 @@ import (
 // checksAtOnce is how many objects Check reads at a time.
 const checksAtOnce = 16
 
-// Check verifies the log, its snapshots, and the checksums of all other objects. It also checks that
-// every object that a job needs exists and has its size. It changes nothing. An error means that
-// the store could not be read.
+// Check verifies the log, its snapshots, and the checksums of all other objects. It also checks that every object
+// that a job needs exists and has the expected size. It changes nothing. An error means that the store could not
+// be read.
 func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 	var logged *state.State
 	for range 3 { // a running coordinator may delete objects during the check
@@ -45,7 +45,7 @@ func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 	return report, err
 }
 
-// CheckLog is Check for only the log and its snapshots.
+// CheckLog is like Check, but verifies only the log and its snapshots.
 func CheckLog(ctx context.Context, s store.Store) (log.Report, error) {
 	report, _, err := replayLog(ctx, s)
 	return report, err
@@ -162,8 +162,8 @@ func problemOf(ctx context.Context, s store.Store, object store.Object, list *wo
 	return "", err
 }
 
-// verify reads an object in the way that its kind needs. List is the object's entry in a plan, if
-// it has one.
+// verify reads an object and checks it according to its kind. If the object is a plan's file list, list describes
+// it.
 func verify(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) error {
 	switch name := object.Name; {
 	case strings.HasPrefix(name, probes): // its content is its name

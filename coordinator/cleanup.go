@@ -37,8 +37,8 @@ import (
 // A creator may delete an object that the ledger never accepted: a worker deletes a rejected
 // output, and UploadFile replaces an upload with the wrong content.
 
-// maxDeletions limits the queue of deletions. The excess is left to the next leader's sweep, and so
-// is a deletion that keeps failing.
+// maxDeletions limits the queue of deletions. Deletions that don't fit, or that keep failing, are left to the next
+// leader's sweep.
 const maxDeletions = 100_000
 
 // deletion names objects to delete.
@@ -140,7 +140,7 @@ func (c *housekeeping) sweep() {
 			if err != nil || id == 0 {
 				return err
 			}
-			after = output.JobPrefix(id) + "~" // after all of its objects
+			after = output.JobPrefix(id) + "~" // sorts after all of this job's objects
 			if err := c.l.post(ctx, func() { c.review(plan.JobID(id)) }); err != nil {
 				return err
 			}
@@ -148,7 +148,8 @@ func (c *housekeeping) sweep() {
 	}})
 }
 
-// jobAfter returns the job of the first object after a name, or 0 if there is none.
+// jobAfter returns the job that owns the first object whose name sorts after name, or 0 if there is no such
+// object.
 func (c *housekeeping) jobAfter(ctx context.Context, name string) (uint64, error) {
 	for object, err := range c.store.List(ctx, output.Root, name) {
 		if err != nil {

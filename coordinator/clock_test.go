@@ -67,7 +67,7 @@ func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
 	})
 }
 
-// The leader's clock jumps, and its successor's is right except for a second.
+// The leader's clock jumps. The next leader's clock is off by only a second.
 func TestASuccessorIgnoresTheJumpOfThePreviousClock(t *testing.T) {
 	for _, jump := range []time.Duration{year, -year} {
 		synctest.Test(t, func(t *testing.T) {
@@ -88,7 +88,7 @@ func TestASuccessorIgnoresTheJumpOfThePreviousClock(t *testing.T) {
 	}
 }
 
-// A clock that was wrong at the start shows neither after its correction, nor under the next leader.
+// The clock is wrong at the start. After it is corrected, a job's times are right, also under the next leader.
 func TestTimesFollowTheCorrectedClock(t *testing.T) {
 	for _, wrong := range []time.Duration{year, -year} {
 		synctest.Test(t, func(t *testing.T) {

@@ -43,7 +43,7 @@ type Config struct {
 	Lasting bool
 	// Secured marks the log as that of a cluster with certificates.
 	Secured bool
-	// CertificateExpires returns the end of this coordinator's certificate. It is nil without TLS.
+	// CertificateExpires returns the expiry time of this coordinator's certificate. It is nil without TLS.
 	CertificateExpires func() time.Time
 	// Address is this coordinator's advertised address, of at most 255 bytes. Lasting needs it.
 	Address string
@@ -55,8 +55,8 @@ type Config struct {
 	// Damaged is called when a damaged object blocks the log. The coordinator keeps running, because
 	// the object may be restored. It must not block.
 	Damaged func(error)
-	// Members returns the members that gossip knows now. A hung leader, which can't take in
-	// Observe's news, finds its successor there.
+	// Members returns the members that gossip currently knows. A hung leader can't process updates from Observe,
+	// so it uses Members to find its successor.
 	Members func() []gossip.Member
 
 	// Leave stops the process after an operator has drained this coordinator. It must not block.
@@ -65,26 +65,27 @@ type Config struct {
 	// Bans is kept equal to the banned names in the log, on the leader and on standbys.
 	Bans *identity.Bans
 
-	// Lease is how long a lease lasts without a renewal: 10 s.
+	// Lease is how long a lease lasts without a renewal. The default is 10 s.
 	Lease time.Duration
-	// Heartbeat is how often a worker must renew: 1 s, and less often with many workers. It is at
-	// most a third of Lease, so that a lease survives two lost heartbeats.
+	// Heartbeat is how often a worker must renew its leases. The default is 1 s, or longer with many workers. It
+	// is at most a third of Lease, so that a lease survives two lost heartbeats.
 	Heartbeat time.Duration
-	// WorkerGone is how long a disconnected worker is expected back: 30 s, or three times Lease if
-	// that is longer.
+	// WorkerGone is how long to wait for a disconnected worker to return. The default is 30 s, or three times
+	// Lease if that is longer.
 	WorkerGone time.Duration
-	// TargetLease is how long an automatically sized batch should take: the ledger's default.
+	// TargetLease is how long an automatically sized batch should take. Zero selects the ledger's default.
 	TargetLease time.Duration
 
-	// Quotas limit the concurrent leases of each named user, over all jobs: none. A name has 1 to
-	// 63 bytes.
+	// Quotas limits the concurrent leases of each named user, over all jobs. By default there are no quotas. A
+	// name has 1 to 63 bytes.
 	Quotas map[string]int
-	// DefaultQuota is the quota of every user that Quotas does not name: none.
+	// DefaultQuota is the quota of every user that Quotas does not name. The default is no limit.
 	DefaultQuota int
-	// MaxBatchTime is the longest time for one attempt at a batch: no limit.
+	// MaxBatchTime is the time limit for one attempt at a batch. The default is no limit.
 	MaxBatchTime time.Duration
 
-	// KeepFor is how long an ended job and its result are kept, unless the job sets that: 1 h.
+	// KeepFor is how long an ended job and its result are kept, unless the job sets its own time. The default is 1
+	// h.
 	KeepFor time.Duration
 
 	// LoneWorker means that there is exactly one worker. Failures then omit its name.
@@ -94,39 +95,42 @@ type Config struct {
 	Cores   int
 	// RetainBytes is the size up to which a read-once result stays in Store, for a retry.
 	RetainBytes int64
-	// Shows is the state to start with, or nil. It can't be used with Lasting.
+	// Shows is a stored job that the coordinator starts with, or nil. It can't be used with Lasting.
 	Shows *Stored
-	// JobPrefix begins the IDs of jobs, before their number: a part of the log's name, and a hyphen.
+	// JobPrefix is the text before the number in a job ID. The default is a part of the log's name, followed by a
+	// hyphen.
 	JobPrefix string
 
-	// MaxUpload bounds the files that a client uploads with a job, in bytes: 100 GiB.
+	// MaxUpload limits the bytes that a client uploads with a job. The default is 100 GiB.
 	MaxUpload int64
 
-	// Access says what clients may do with other users' jobs: AccessOwn.
+	// Access says what clients may do with other users' jobs. The default is AccessOwn.
 	Access Access
 
-	// MaxMemory is the memory for callers, in bytes: 1 GiB. Open calls, large messages, job
-	// definitions and results in transit get a quarter each. Requests being read get an eighth on top.
+	// MaxMemory limits the memory used for callers, in bytes. The default is 1 GiB. Open calls, large messages,
+	// job definitions and results in transit get a quarter each. Requests that are being read get an additional
+	// eighth.
 	MaxMemory int64
-	// MaxJobs limits the unfinished jobs: 20,000. A user may have only as many as remain free.
+	// MaxJobs limits the number of unfinished jobs. The default is 20,000. One user may have at most as many jobs
+	// as remain free under the limit.
 	MaxJobs int
-	// WaitForWorker is how long a job waits when workers are attached but none can run it: 24 h.
+	// WaitForWorker is how long a job waits when workers are attached but none can run it. The default is 24 h.
 	WaitForWorker time.Duration
-	// KeepJobs is how many of the newest ended jobs are kept: 1,000.
+	// KeepJobs is how many of the newest ended jobs are kept. The default is 1,000.
 	KeepJobs int
-	// MaxSessions bounds the workers that are attached at one time: 10,000.
+	// MaxSessions limits the workers that are attached at one time. The default is 10,000.
 	MaxSessions int
-	// MaxWatchers limits the WatchJob streams: 20,000. A caller may have only as many as remain
-	// free.
+	// MaxWatchers limits the WatchJob streams. The default is 20,000. One caller may have at most as many streams
+	// as remain free under the limit.
 	MaxWatchers int
-	// MaxReaders limits the streams that read results in the same way: 512.
+	// MaxReaders limits the streams that read results, and is shared like MaxWatchers. The default is 512.
 	MaxReaders int
 
-	// SessionQueue is how many orders may wait for a slow worker before it is disconnected:
+	// SessionQueue is how many orders may wait for a slow worker before it is disconnected. The default is
 	// 100,000.
 	SessionQueue int
 
-	// wallTime returns the wall clock's part of a clock reading. Tests replace it to set the clock.
+	// wallTime extracts the wall-clock time from a time.Time. Tests replace it to simulate setting the clock.
 	wallTime func(time.Time) plan.Time
 }
 

@@ -45,7 +45,7 @@ type Coordinator struct {
 	reserved    atomic.Int64      // bytes of submissions that are not yet in the log
 
 	started     time.Time
-	startedWall plan.Time // the wall clock's time at started
+	startedWall plan.Time // started, as wall-clock time
 
 	lists     *filelist.Reader
 	overflows *overflow.Reader
@@ -87,8 +87,9 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 	return c.config.MaxMemory, c.config.MaxSessions
 }
 
-// Run serves until the context ends, and returns when all its goroutines have ended. Open streams
-// get UNAVAILABLE. Call it once. Earlier calls wait for it, and later calls fail.
+// Run serves until the context ends, and returns when all its goroutines have ended. Open streams get UNAVAILABLE.
+// Run must be called only once. gRPC calls that arrive before Run starts wait for it, and calls that arrive after
+// it ends fail.
 func (c *Coordinator) Run(ctx context.Context) error {
 	watching, stopWatching := context.WithCancel(ctx)
 	c.createProbe(watching)
@@ -104,7 +105,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	return err
 }
 
-// Register adds all services to a server that has ServerOptions. Services that are added to the
+// Register adds all services to a server that was created with ServerOptions. Services that are added to the
 // returned registrar get the same admission control.
 func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	services := c.admit.Guard(server)
@@ -145,12 +146,13 @@ const (
 	streamWindow = 256 << 10
 	// connWindow is the same for all streams of a connection.
 	connWindow = 16 << 20
-	// maxSentBytes limits a message to a peer. A large lease goes whole while the store fails.
+	// maxSentBytes limits a message to a peer. It is high because a large lease is sent inline while the store is
+	// failing.
 	maxSentBytes = 1 << 30
 	// maxHeaders is how long the headers of a call may be, in bytes.
 	maxHeaders = 16 << 10
-	// streamWorkers is how many goroutines gRPC reuses for calls, which then don't grow a new stack.
-	// While all are busy, as with many sessions, each call gets its own goroutine.
+	// streamWorkers is how many goroutines gRPC reuses for calls, to avoid growing a new stack for each call.
+	// While all of them are busy, for example with many sessions, each call gets its own goroutine.
 	streamWorkers = 16
 )
 

@@ -13,14 +13,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The ledger knows the files of a large plan only by their numbers. The functions here read their
-// names from the store, for display. They run outside the owner, and leave a name out if that fails.
+// The ledger knows the files of a large plan only by number. The functions in this file read the file names from
+// the store, for display. They run outside the owner goroutine, and omit any name that can't be read.
 
 // namesWithin is the timeout for reading the names in one message.
 const namesWithin = 5 * time.Second
 
-// advisedView is namedView with the advice for a failure. Advice searches the job's queries, which may be
-// long or in the store, so it too is made outside the owner.
+// advisedView is like namedView, but adds advice to the job's failure. The advice is also computed outside the
+// owner goroutine, because it searches the job's queries, which may be long or in the store.
 func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
 	named, err := l.namedView(id)
 	if err != nil {
@@ -30,7 +30,7 @@ func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
 	return func() *pb.Job {
 		view := named()
 		if f := view.Failure; f != nil {
-			spec, _ := l.readSpec(l.ctx, ref) // a job that fails without a plan loses its large fields; the others remain
+			spec, _ := l.readSpec(l.ctx, ref) // on error, spec lacks only its large fields
 			f.Notes = note.Add(f.Notes, advice.ForFailure(f, spec)...)
 			if !l.c.config.LoneWorker && view.State == pb.JobState_JOB_STATE_FAILED {
 				f.Notes = note.Add(f.Notes, advice.ForCluster(view, spec)...)
@@ -79,8 +79,8 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 	}, nil
 }
 
-// nameFiles adds a list's first fragments to an explained plan, and the names of the files that its
-// running batches start in.
+// nameFiles adds the first fragments of a file list to an explained plan. It also adds the name of the file in
+// which each running batch starts.
 func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []why.Lease) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()

@@ -124,7 +124,8 @@ func TestAPlanMayNotNameAnotherJobsList(t *testing.T) {
 	})
 }
 
-// The coordinator names a failed batch's files if no worker has. Without the list, it numbers them.
+// If no worker has named the files of a failed batch, the coordinator names them. If it can't read the file list,
+// it shows their numbers.
 func TestAFailureNamesListedFiles(t *testing.T) {
 	for damaged, want := range map[bool]string{
 		false: "(input: /in/500, bytes 0 to 10; /in/501, bytes 0 to 10; /in/502, bytes 0 to 10)",
@@ -158,8 +159,8 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 	}
 }
 
-// The positions of a later scan start at 0, but its splits and failures number the files of the
-// whole list. A new leader cuts it in the same way.
+// The positions of a later scan start at 0, but its splits and failures use the files' numbers in the whole list.
+// A new leader cuts the scan in the same way.
 func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}

@@ -22,7 +22,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Observe passes on gossip's view of a member. Call it for every change, in order. It may block.
+// Observe tells the coordinator how gossip sees a member. Call it for every change, in order. It may block.
 func (c *Coordinator) Observe(m gossip.Member) {
 	c.post(func() { c.owner.observe(m) })
 }
@@ -57,9 +57,9 @@ func (l *leader) gossiped(m gossip.Member) {
 	}
 }
 
-// leadsAnotherLog reports whether a member is the leader of a different store. A copy of the store has
-// the same name, and shows by a term that should have deposed this leader. So the answer holds only
-// once the log has confirmed this leader.
+// leadsAnotherLog reports whether a member is the leader of a different store. A copy of this store has the same
+// log name. It is recognized by its term, which would have deposed this leader if the store were the same. So the
+// answer is reliable only after the log has confirmed that this coordinator still leads.
 func (l *leader) leadsAnotherLog(m gossip.Member) bool {
 	return isLiveCoordinator(m) && m.Term > 0 && (m.Log != l.logName || m.Term >= uint64(l.fence.Term))
 }
@@ -70,7 +70,7 @@ var opinions = map[gossip.Opinion]pb.GossipOpinion{
 	gossip.Dead: pb.GossipOpinion_GOSSIP_OPINION_DEAD, gossip.Left: pb.GossipOpinion_GOSSIP_OPINION_LEFT,
 }
 
-// workerInfo is what the leader knows of a worker besides the ledger.
+// workerInfo holds the leader's information about a worker that is not in the ledger.
 type workerInfo struct {
 	intro  workerIntro        // from its last session
 	probe  context.CancelFunc // stops the probe of its address; nil for none
@@ -125,8 +125,8 @@ func (t workerTable) of(id plan.WorkerID) *workerInfo {
 	return t[id]
 }
 
-// workerChanged logs a worker's new state, or a new reason why it is away. The first attach has its
-// own line.
+// workerChanged logs a worker's new state, or a new reason why it is away. A worker's first attach is logged
+// elsewhere.
 func (l *leader) workerChanged(id plan.WorkerID) {
 	k := l.fleet[id]
 	if k == nil {
@@ -179,8 +179,8 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 	return m
 }
 
-// elsewhere explains that a live worker may be attached to another leader. It returns "" if gossip
-// knows none.
+// elsewhere returns a hint that a live worker may be attached to another leader, or "" if gossip knows no other
+// leader.
 func (l *leader) elsewhere() string {
 	var where []string
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {

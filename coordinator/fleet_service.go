@@ -79,7 +79,7 @@ func drainTime(d *durationpb.Duration) (time.Duration, error) {
 	return d.AsDuration(), nil
 }
 
-// CordonWorkers gives workers no new leases.
+// CordonWorkers stops granting new leases to the selected workers.
 func (s *fleetService) CordonWorkers(ctx context.Context, r *pb.CordonWorkersRequest) (*pb.CordonWorkersResponse, error) {
 	workers, err := s.cordon(ctx, r.GetWorkers(), true)
 	return &pb.CordonWorkersResponse{Workers: workers}, err
@@ -133,8 +133,8 @@ func checkSelector(selector *pb.WorkerSelector) error {
 	return nil
 }
 
-// selected returns the workers that match a selector, sorted by name. A name that no worker has stands for
-// the workers on that host.
+// selected returns the workers that match a selector, sorted by name. A name that matches no worker is treated as
+// a host name, and selects all workers on that host.
 func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, error) {
 	named := make(map[plan.WorkerID]bool)
 	for _, name := range selector.GetNames() {
@@ -163,7 +163,7 @@ func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerI
 	return ids, nil
 }
 
-// carries reports whether a worker has all the labels. No worker matches an empty set.
+// carries reports whether has contains all the labels. It returns false if labels is empty.
 func carries(has, labels map[string]string) bool {
 	return len(labels) > 0 && needs.Includes(has, labels)
 }

@@ -212,7 +212,7 @@ func TestSelectorMatchesNamesAndLabels(t *testing.T) {
 		{named("beta"), "beta"},
 		{named("beta", "alpha", "beta"), "alpha beta"},
 		{named("n1"), "alpha alpine"},
-		{named("alpha"), "alpha"}, // a worker's name comes before a host's
+		{named("alpha"), "alpha"}, // a worker's name takes precedence over a host's name
 		{labelled("a", "1"), "alpha alpine"},
 		{&pb.WorkerSelector{Labels: map[string]string{"a": "1", "b": "2"}}, "alpha"},
 		{&pb.WorkerSelector{Names: []string{"beta"}, Labels: map[string]string{"b": "2"}}, "alpha beta"},

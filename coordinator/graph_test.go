@@ -25,7 +25,7 @@ func twoScans(later ...*workpb.StagePlan) *workpb.Plan {
 	return p
 }
 
-// A reader that waits from the start gets the outputs of the stage that is last after a replan.
+// A reader that has waited since the job's start gets the outputs of the new last stage after a replan.
 func TestAReplannedResultIsStreamed(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attachWithCredit()
@@ -92,7 +92,7 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 	})
 }
 
-// A worker gets the outputs that all batches of a stage read only once.
+// The outputs that every batch of a stage reads are sent to a worker only once.
 func TestSharedInputsAreSentOnce(t *testing.T) {
 	for _, c := range []struct {
 		mode workpb.ReadMode

@@ -35,7 +35,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 	switch named := r.GetAddress() == own.GetAddress(); {
 	case err != nil:
 		return nil, err
-	case !named && r.GetTerm() < own.GetTerm(): // the call is repeated, because its answer was lost
+	case !named && r.GetTerm() < own.GetTerm(): // the client is retrying, because the first answer was lost
 		return &pb.DrainCoordinatorResponse{Ends: r.GetAddress(), Next: own.GetAddress()}, nil
 	case !named || r.GetTerm() != own.GetTerm():
 		return nil, rpc.Errorf(api.Conflict, "the leader has changed: %s leads in term %d, and was not drained; check with millrace admin coordinators, and drain it if you still want to",
@@ -64,8 +64,8 @@ func isLiveCoordinator(m gossip.Member) bool {
 	return m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && len(m.Addresses) > 0
 }
 
-// findFollower returns the first peer that proves to follow the leader's log. The error says
-// why each of the peers can't take over.
+// findFollower returns the first peer that has caught up with the leader's log. If there is none, the error says
+// for each peer why it can't take over.
 func (c *Coordinator) findFollower(ctx context.Context, peers []string, leader *pb.DescribeCoordinatorResponse) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, catchUpWithin)
 	defer cancel()
@@ -94,8 +94,8 @@ func (c *Coordinator) findFollower(ctx context.Context, peers []string, leader *
 	return "", rpc.Errorf(api.Conflict, "no other coordinator can take over%s: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts", &reasons)
 }
 
-// awaitFollower waits until the coordinator at an address has read the log as far as the leader.
-// The error completes a sentence about that coordinator.
+// awaitFollower waits until the coordinator at an address has read the log as far as the leader. The error's text
+// is worded to follow that coordinator's name in a sentence.
 func (c *Coordinator) awaitFollower(ctx context.Context, address string, leader *pb.DescribeCoordinatorResponse) error {
 	conn, err := dialPeer(address, c.config.Peers)
 	if err != nil {

@@ -87,8 +87,8 @@ func TestARepeatedDrainSparesTheSuccessor(t *testing.T) {
 	})
 }
 
-// An idle leader doesn't know yet that it is deposed. The drain must not take its successor for proof
-// that it has left.
+// An idle leader doesn't know yet that it is deposed. A drain must reach the real leader, and must not mistake the
+// earlier takeover for its own success.
 func TestADrainFindsTheRealLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}

@@ -13,15 +13,15 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// A leader's health expires unless the owner renews it. The leader then behaves as if its store had
-// failed: a standby takes over, and calls end with UNAVAILABLE. If the owner continues later, it
-// serves again only after the log has confirmed that it still leads.
+// A leader's health expires unless the owner goroutine renews it. The leader then behaves as if its store had
+// failed: a standby takes over, and calls end with UNAVAILABLE. If the owner resumes later, it serves again only
+// after the log has confirmed that it still leads.
 
 const (
 	// pulseEvery is how often the owner is asked to renew the health.
 	pulseEvery = time.Second
-	// maxMissedPulses is how many pulses in a row the owner may miss. Counting pulses instead of
-	// time spares a process that was suspended or starved, because its pulses were delayed too.
+	// maxMissedPulses is how many pulses in a row the owner may miss. The watchdog counts pulses instead of time
+	// so that a suspended or starved process doesn't look hung: its pulses are delayed too.
 	maxMissedPulses = 10
 )
 
@@ -65,14 +65,14 @@ func (c *Coordinator) watchOwner(ctx context.Context) {
 		if missed >= maxMissedPulses {
 			c.expireHealth(l)
 		}
-		if missed == maxMissedPulses { // the logger may be the cause, and block this line too
+		if missed == maxMissedPulses { // log in a goroutine: a blocked logger may be the cause of the hang
 			c.work.run(func() { l.logger.Error("the leader makes no progress: calls are refused, and a standby may take over") })
 		}
 	}
 }
 
-// expireHealth ends a hung leader's calls, and redirects them to its successor once gossip knows
-// one. It sets expired last, so that the owner undoes all of this even if it continues meanwhile.
+// expireHealth ends a hung leader's calls, and redirects them to its successor once gossip knows one. It sets the
+// expired flag last, so that an owner that resumes in the meantime still undoes all of these changes.
 func (c *Coordinator) expireHealth(l *leader) {
 	c.setHealth(leadership, false)
 	c.setHealth("", false)

@@ -41,14 +41,15 @@ func announce(config Config, to *atomic.Pointer[gossip.Member]) Config {
 	return config
 }
 
-// Clients move to the standby, even if they know only the hung leader and its inbox is full. When
-// that leader continues, it grants nothing and stands by.
+// Clients move to the standby, even if they know only the hung leader and its inbox is full. When that leader
+// resumes, it grants nothing and becomes a standby.
 func TestAHungLeaderIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		var next atomic.Pointer[gossip.Member]
 		config := lasting(s, one)
-		config.Lease = time.Minute // the worker's silence must not be why it gets no grant
+		// Use long leases, so that the worker's silence can't explain a missing grant.
+		config.Lease = time.Minute
 		config.Members = func() []gossip.Member {
 			if m := next.Load(); m != nil {
 				return []gossip.Member{*m}
@@ -132,7 +133,8 @@ func TestAHungLeaderWithoutAStandbyRecovers(t *testing.T) {
 	})
 }
 
-// A leader that continues after a hang may be deposed, so it must not even give a stale answer yet.
+// A leader that resumes after a hang may have been deposed. It must not give even a stale answer until it has
+// written a log entry.
 func TestAWokenLeaderServesOnlyAfterALogEntry(t *testing.T) {
 	s := &gated{Store: store.NewMemory()}
 	inWorld(t, lasting(s, one), func(w *world) {

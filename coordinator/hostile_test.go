@@ -23,8 +23,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hostile is a worker that sends arbitrary messages: real leases with changed fields, and invented
-// ones. It steps the leader directly, so that a failure shows at the message that caused it.
+// hostile is a worker that sends arbitrary messages: real leases with changed fields, and invented leases. It
+// steps the leader directly, so that a failure appears at the message that caused it.
 type hostile struct {
 	t *testing.T
 	*leader

@@ -10,13 +10,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// HostService is WorkerService for the hosts that help Config.Planner. A host can't change a plan, which the
-// planner would carry out. Check sees each request first, and may refuse it.
+// HostService is like WorkerService, but for the remote hosts that help Config.Planner. Hosts may not change a
+// plan, because the planner would carry out the changed plan. The function check sees each request first, and may
+// refuse it.
 func (c *Coordinator) HostService(check func(context.Context, *workpb.SessionRequest) error) workpb.WorkerServiceServer {
 	return &hostService{c.WorkerService(), check}
 }
 
-// PermitHost authorizes a host's call of StoreService, like that of a worker in a secured cluster.
+// PermitHost authorizes a host's call to StoreService, by the same rules as a worker's call in a secured cluster.
 func (c *Coordinator) PermitHost(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	if !c.sealer(ctx, lease.GetWorker()).valid(lease) {
 		return rpc.Errorf(api.Forbidden, "a host needs a lease with a valid seal to %s %s", op, object)

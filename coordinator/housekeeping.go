@@ -21,12 +21,12 @@ import (
 const (
 	// storeOpsAtOnce is how many operations of one lane run at a time.
 	storeOpsAtOnce = 8
-	// probeWithin is the timeout of the first try to create the store probe, for which the start waits.
-	// Later tries have probeAgainWithin.
+	// probeWithin is the timeout of the first attempt to create the store probe, which blocks startup.
+	// probeAgainWithin is the timeout of later attempts.
 	probeWithin, probeAgainWithin = 5 * time.Second, time.Minute
 	// firstRetry is the pause before an operation is retried. It doubles up to lastRetry.
 	firstRetry, lastRetry = 100 * time.Millisecond, 30 * time.Second
-	// abandonAfter is how long an operation that may be abandoned is retried.
+	// abandonAfter is how long to retry an operation that has an abandon function.
 	abandonAfter = 10 * time.Minute
 )
 
@@ -84,14 +84,14 @@ type housekeeping struct {
 
 	mu        sync.Mutex
 	packs     lane
-	deletions lane // separate, because packs fail until a full store has room again
+	deletions lane // a separate lane, so that packs that fail on a full store don't block deletions
 	cleanups  map[plan.JobID]*jobCleanup
 }
 
 // lane is a queue of operations with its own goroutines.
 type lane struct {
 	waiting []storeOp
-	pausing int // failed operations that will return to waiting
+	pausing int // number of failed operations that are backing off
 	running int
 }
 
@@ -102,7 +102,7 @@ type storeOp struct {
 	abandon func(error)
 
 	failing time.Time     // when it first failed
-	pause   time.Duration // before the last retry
+	pause   time.Duration // the backoff before the last retry
 }
 
 func newHousekeeping(l *leader) *housekeeping {

@@ -25,8 +25,8 @@ const (
 	maxChangesBytes = 16 << 20
 )
 
-// continuation prepares the retry of the unfinished job that a submission continues. It returns nil if there is no
-// such job, or if that job can't take the submission's limits and code.
+// continuation finds the unfinished incremental job that a submission should continue, and prepares a retry of it.
+// It returns nil if there is no such job, or if the submission's limits and code can't be applied to that job.
 func (l *leader) continuation(ctx context.Context, e ledger.JobSubmitted, r *pb.SubmitJobRequest) (*change, error) {
 	if !e.Settings.Identity.GetIncremental() {
 		return nil, nil
@@ -60,7 +60,7 @@ func (l *leader) isCurrent(c *change) bool {
 	return sj != nil && !c.live && sj.Basis == c.basis
 }
 
-// describeEarlier adds the job that a job has continued to its view.
+// describeEarlier adds to a job's view the earlier job that it has continued, if any.
 func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
 	id := plan.JobID(sj.Settings.Earlier)
 	if id == 0 {

@@ -23,14 +23,14 @@ const (
 	partBytes       = 20_000 // a job's status, its spec, or its batches and waits
 )
 
-// inspectService implements the call of pages and monitors.
+// inspectService implements Inspect, the call that web pages and monitors use.
 type inspectService struct {
 	pb.UnimplementedInspectServiceServer
 	c *Coordinator
 }
 
-// inspection is one call of Inspect. The owner collects the answers. Masking and shortening take
-// longer and may read the store, so they follow in the call's own goroutine.
+// inspection is the state of one Inspect call. The owner goroutine collects the data. Masking secrets and
+// shortening texts take longer and may read the store, so they run afterwards in the call's own goroutine.
 type inspection struct {
 	*leader
 	call      context.Context
@@ -93,7 +93,7 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 		return shown
 	}
 	shown.Changeable = in.allows(in.call, v.Job, toChange)
-	view, _ := in.advisedView(id) // the job is known
+	view, _ := in.advisedView(id) // can't fail: the job exists
 	work, leases := in.ledger.Detail(id, in.now), in.ledger.Leases(id, maxRunningShown, in.now)
 	batches := &pb.JobDetail{Running: wire.Running(v.Plan, leases), Waiting: wire.Waiting(in.ledger.Explain(id))}
 	ref, files := specRefOf(v.Job), wire.FileList(v.Plan)
@@ -108,11 +108,11 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 		}
 		secrets, job := ref.secrets(spec), view()
 		if job.Failure != nil {
-			job.Failure.Call = nil // only Python can read it
+			job.Failure.Call = nil // omitted, because only Python can decode it
 		}
 		shown.Job, _ = mask.Excerpt(secrets, job, partBytes)
 		shown.Spec, shown.SpecShortened = mask.Excerpt(secrets, spec, partBytes)
-		shown.Timeline, work.Timeline = work.Timeline, nil // it is large, and has no text of the job
+		shown.Timeline, work.Timeline = work.Timeline, nil // not masked: it is large and contains no user text
 		batches, _ = mask.Excerpt(secrets, batches, partBytes)
 		proto.Merge(shown, batches)
 		proto.Merge(shown, mask.Message(secrets, work))
@@ -120,7 +120,7 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 	return shown
 }
 
-// withoutTexts returns the fields of a job that can be shown while its secrets can't be read.
+// withoutTexts returns the fields of a job that need no masking. It is used when the job's secrets can't be read.
 func withoutTexts(j *pb.Job) *pb.Job {
 	safe := publicView(j)
 	safe.Title, safe.Paused, safe.Uploading = j.Title, j.Paused, j.Uploading

@@ -25,17 +25,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// job is what the leader keeps of a job besides the ledger: its streams, and a cache for messages.
+// job holds the leader's state for a job that is not in the ledger: the job's gRPC streams, and a cache of decoded
+// messages.
 type job struct {
 	id          plan.JobID
 	name        string
 	names       jobNames
 	phase       state.Phase   // the last logged phase
-	skew        plan.Duration // of the ledger's time, when this leader first saw the job
+	skew        plan.Duration // State.Skew when this leader first saw the job
 	trace       jobTrace
 	watchers    watchers
 	subscribers map[*subscriber]struct{}
-	sessions    []*session // the sessions that may have the job in known
+	sessions    []*session // sessions whose known map may contain this job
 	decoded
 }
 
@@ -98,10 +99,10 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 // bytes. It must stay below overflow.InlineBytes, because shorten reads a context's fields.
 const maxEncodedContext = 4 << 10
 
-// sharedContext returns a stage's context for sending to workers, and caches it. A small one is
-// encoded already, so that only its Job, Digest and Trace can be read.
+// sharedContext returns a stage's context for sending to workers, and caches it. A small context is returned
+// pre-encoded, so only its fields Job, Digest and Trace can be read.
 func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
-	if j.basis != sj.Basis { // the job has another plan, or another round
+	if j.basis != sj.Basis { // the job was replanned or retried
 		j.decoded = decoded{basis: sj.Basis}
 	}
 	if j.shared != nil && j.stage == stage {
@@ -116,8 +117,8 @@ func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
 	return c
 }
 
-// context builds the message that all leases of a stage share. Body is its encoding without Digest
-// and Trace. Stage 0 is planning. Old is the job that this one replaces, or nil.
+// context builds the message that all leases of a stage share. It also returns body, the message's encoding
+// without Digest and Trace. Stage 0 is planning. The argument old is the job that this job replaces, or nil.
 func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body []byte) {
 	if j.spec == nil {
 		j.spec = wire.Spec(sj.Spec)
@@ -139,13 +140,13 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		c.Spec = plan.Copy(c.Spec)
 		c.Spec.Limits, c.PlannedStepLimits = limits, sj.Settings.PlannedStepLimits
 	}
-	if stage == 0 && len(sj.Commits) > 0 { // the folder has changed, but the retry's stages must not
+	if stage == 0 && len(sj.Commits) > 0 { // the commit changed the folder, but the retry must get the same stages
 		c.Plan = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
-		if p := sj.Plan; len(p.GetPartitions()) > 0 { // the topics have changed too
+		if p := sj.Plan; len(p.GetPartitions()) > 0 { // likewise, topics may have changed since the first plan
 			c.Plan.Partitions, c.Plan.Format, c.Plan.Columns = p.Partitions, p.Format, p.Columns
 		}
 	}
-	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); stage == 0 && len(pinned) > 0 { // and so have the tables
+	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); stage == 0 && len(pinned) > 0 { // tables may have changed too
 		c.Plan = cmp.Or(c.Plan, &workpb.Plan{})
 		c.Plan.Snapshots, c.Plan.LakeSchema = pinned, sj.Plan.GetLakeSchema()
 	}
@@ -163,7 +164,8 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	if c.Stage.GetCommits() {
 		c.FailedValues = failedValues(sj)
 	}
-	readsValues := stage == 1 && bookmark.HasValues(sj.Plan.GetBookmark()) // it checks their files when it continues
+	// A retried job checks the files of the bookmark's values in stage 1.
+	readsValues := stage == 1 && bookmark.HasValues(sj.Plan.GetBookmark())
 	if (c.Stage.GetCommits() || readsValues) && sj.Reopened != 0 {
 		c.SubmittedUnixNanos = int64(sj.Submitted.Add(j.skew))
 	}
@@ -258,21 +260,22 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 	}
 }
 
-// hold records that a session's worker has data for a job, and returns the previous grant.
+// hold records that a session's worker has data for a job, along with the latest grant. It returns the previous
+// grant.
 func (l *leader) hold(s *session, id plan.JobID, grant lastGrant) lastGrant {
 	before, known := s.known[id]
 	if s.known[id] = grant; known {
 		return before
 	}
 	j := l.job(id)
-	if len(j.sessions) == cap(j.sessions) { // a long job outlives many sessions
+	if len(j.sessions) == cap(j.sessions) { // prune ended sessions: a long job outlives many
 		j.sessions = slices.DeleteFunc(j.sessions, func(s *session) bool { return l.sessions[s.worker] != s })
 	}
 	j.sessions = append(j.sessions, s)
 	return before
 }
 
-// releaseAll informs the workers that have data for a job of its end.
+// releaseAll tells every worker that has data for a job that the job has ended.
 func (l *leader) releaseAll(id plan.JobID) {
 	j := l.jobs[id]
 	if j == nil {
@@ -312,7 +315,7 @@ type warning struct {
 	class  plan.Class
 }
 
-// warnings are the log messages for the classes that get one.
+// warnings has the log message for each failure class that deserves a warning.
 var warnings = map[plan.Class]string{plan.ClassUnable: "worker can't run the job", plan.ClassInputGone: "input not seen"}
 
 // warn logs once that a worker can't run a job or see its input. The batch then runs elsewhere, so

@@ -101,7 +101,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err == nil && response.Existed && !r.GetTemporaryKey() && !e.Settings.Stream {
 		err = l.repeat(ctx, id, r, response)
 	}
-	if err == nil && response.Job.GetUploading() && len(r.GetUploads()) == 0 { // otherwise the client starts the job
+	if err == nil && response.Job.GetUploading() && len(r.GetUploads()) == 0 { // if the request has uploads, the client starts the job
 		if response.Existed { // an earlier call may have declared programs
 			err = l.checkArrived(ctx, id)
 		}
@@ -132,8 +132,8 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 	})
 }
 
-// submit adds a job to the ledger. Fits means that the store has room for it. Earlier is the retry of the
-// job that it continues, or nil.
+// submit adds a job to the ledger. The flag fits says whether the store has room for the job. If the job continues
+// an earlier job, earlier is the prepared retry of that job; otherwise it is nil.
 func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, earlier *change, fits bool) (*pb.SubmitJobResponse, error) {
 	return ask(ctx, l, func() (*pb.SubmitJobResponse, error) {
 		if !fits && l.ledger.State().Key(e.Settings.User, e.Key) == nil { // a repeated submission takes no space
@@ -165,7 +165,8 @@ func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, earlier *cha
 	})
 }
 
-// replacing returns the leader, and the job that the new one replaces, or 0.
+// replacing returns the leader and the ID of the job that the submission replaces. The ID is 0 if it replaces no
+// job.
 func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*leader, plan.JobID, error) {
 	if r.GetReplaces() != "" {
 		return s.c.jobOf(ctx, r.GetReplaces(), toChange)
@@ -193,7 +194,7 @@ func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 	return cmp.Or(plan.JobID(sj.Settings.Writer), old), nil
 }
 
-// checkSubmission validates a submission. LoneWorker means that the only worker runs in the client's
+// checkSubmission validates a submission. The flag loneWorker means that the only worker runs in the client's
 // process.
 func checkSubmission(r *pb.SubmitJobRequest, loneWorker bool) error {
 	if len(r.GetKey()) > jobspec.MaxKeyBytes {
@@ -217,10 +218,10 @@ func checkSubmission(r *pb.SubmitJobRequest, loneWorker bool) error {
 	if err := rpc.Invalid(sqlsecret.Check(r.GetSpec())); err != nil {
 		return err
 	}
-	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && loneWorker) { // that worker reads the client's stdin itself
+	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && loneWorker) { // a lone worker can stream the client's stdin
 		return rpc.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
-	if loneWorker || r.GetPlanOnly() { // the client prints a stream's results, or there are none
+	if loneWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
 		return nil
 	}
 	return rpc.RequireSink(r.GetSpec())
@@ -335,7 +336,7 @@ func (s *jobService) order(ctx context.Context, name string, event func(plan.Job
 	})
 }
 
-// ExplainJob returns a job's plan, and the reasons why it waits.
+// ExplainJob returns a job's plan, and the reasons why the job is waiting.
 func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest) (*workpb.ExplainJobResponse, error) {
 	ctx = allowingStale(ctx, r.GetAllowStale())
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)

@@ -25,8 +25,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// leader is the state of one term. Any goroutine may use the first group of fields, and the
-// budgets. The others belong to the owner.
+// leader is the state of one term. Any goroutine may use the first group of fields and the budgets. Only the owner
+// goroutine may use the other fields.
 type leader struct {
 	c              *Coordinator
 	logger         *slog.Logger
@@ -44,7 +44,7 @@ type leader struct {
 
 	ledger *ledger.Ledger
 	now    plan.Time // the ledger's time
-	ticked time.Time // the clock reading behind now
+	ticked time.Time // the clock reading when now was last advanced
 	timer  *time.Timer
 	wake   plan.Time // when the timer fires
 
@@ -55,8 +55,8 @@ type leader struct {
 	dirty    []*session // the sessions with unsent orders
 	fleet    workerTable
 	history  usageHistory
-	crashes  int64                    // of the workers' processes, in this term
-	refusals connlimit.LogLimit       // a refused worker keeps retrying
+	crashes  int64                    // worker crashes in this term
+	refusals connlimit.LogLimit       // limits log lines, since a refused worker keeps retrying
 	members  map[string]gossip.Member // shared with the owner
 
 	jobs map[plan.JobID]*job
@@ -97,14 +97,14 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 	return l
 }
 
-// tick advances the ledger's time by the time that has passed, once for each round of calls. A wall
-// clock that was set changes only the times that users see.
+// tick advances the ledger's time by the elapsed time. It runs once for each round of calls. Setting the wall
+// clock affects only the times that users see.
 func (l *leader) tick() {
 	now := awake.Now()
 	l.now, l.ticked = l.now.Add(now.Sub(l.ticked)), now
 	if wall := l.c.config.wallTime(time.Now()); l.ledger.WallClockMoved(l.now, wall) {
 		l.step(ledger.ClockRead{Wall: wall})
-		if l.c.config.LoneWorker { // Ctrl-Z has the same effect
+		if l.c.config.LoneWorker { // don't warn: Ctrl-Z looks like a clock change too
 			return
 		}
 		l.logger.Warn("the clock was set, or differs from the previous leader's: keep times and deadlines count only the time that has passed",
@@ -118,14 +118,14 @@ func (c *Coordinator) cautiousWallTime() plan.Time {
 	return min(c.config.wallTime(now), c.startedWall.Add(now.Sub(c.started)))
 }
 
-// step is the only way into the ledger. An order must not call it.
+// step is the only way to pass an event to the ledger. It must not be called while an order is being carried out.
 func (l *leader) step(e ledger.Event) *ledger.Answer { return l.dispatcher.Step(e) }
 
 // Decide steps the ledger for the dispatcher, and sets the timer for the next tick.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	d := l.ledger.Step(l.now, rand.Uint64(), e)
 	_, ticked := e.(ledger.Ticked)
-	if cameEarly := ticked && d.Wake > l.now; cameEarly || d.Wake != l.wake { // the timer runs on during Ctrl-Z
+	if cameEarly := ticked && d.Wake > l.now; cameEarly || d.Wake != l.wake { // a tick is early after Ctrl-Z, which doesn't stop the timer
 		l.wake = d.Wake
 		l.timer.Reset(max(0, d.Wake.Sub(l.now)))
 	}

@@ -22,7 +22,7 @@ import (
 type letterReading struct {
 	l       *leader
 	id      plan.JobID
-	version *uint64       // of the letters that the client has; nil before the first
+	version *uint64       // lettersVersion of the letters sent so far; nil before the first
 	from    plan.Position // the start of the read
 	at      plan.Position // the end of the parts found so far
 	end     plan.Position // the end of the read
@@ -34,7 +34,7 @@ type letterReading struct {
 	buffer  frameBuffer
 }
 
-// letterPart is an output with dead letters. The first has the number from.
+// letterPart is an output that contains dead letters. The field from is the number of its first letter.
 type letterPart struct {
 	*workpb.Output
 	from plan.Position
@@ -102,7 +102,7 @@ func (r *letterReading) find() (parts []letterPart, err error) {
 	return parts, nil
 }
 
-// pass sends the letters of a part, except retried letters and letters that the client has.
+// pass sends the letters of a part. It skips letters that were retried, and letters that the client already has.
 func (r *letterReading) pass(ctx context.Context, p letterPart) error {
 	number := p.from
 	return r.l.c.frames(ctx, p.Output, &r.buffer, func(frame []byte) error {

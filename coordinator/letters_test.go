@@ -141,7 +141,7 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		if c := f.contexts[again.GetContext()]; c.GetRetry() != 1 || c.GetDigest() == first.GetDigest() {
 			t.Errorf("got the context %v, want a new one for retry 1", c)
 		}
-		repeated, err := w.client.Retry(w.ctx, job.GetId()) // the answer may have been lost
+		repeated, err := w.client.Retry(w.ctx, job.GetId()) // repeat the call, as after a lost answer
 		if w.must(err); repeated.GetRecords() != 1 {
 			t.Errorf("the repeated Retry returned %v, want one record", repeated)
 		}

@@ -47,7 +47,8 @@ func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, most int) 
 	return page, matching
 }
 
-// passes applies all filters but the search. A filter must not reveal more of a job than publicView.
+// passes reports whether a job passes all of the request's filters except the search text. A filter must not
+// reveal more about a job than publicView does.
 func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest) bool {
 	switch {
 	case r.GetLive() && j.Phase.Over(), r.GetEnded() && !j.Phase.Over():
@@ -62,7 +63,8 @@ func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest
 	return !r.GetWithBadRecords() || j.HasBadRecords() && l.allows(ctx, j, toRead)
 }
 
-// mentions reports whether the caller can see a lower-case text in a job's ID, user or title.
+// mentions reports whether search, which is in lower case, occurs in a job's ID, user or title. It looks only at
+// fields that the caller may see.
 func (l *leader) mentions(ctx context.Context, j *state.Job, search string) bool {
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
 	if contains(l.names.name(j.ID)) || contains(j.Settings.User) {
@@ -79,7 +81,8 @@ func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
 		return publicView(view)
 	}
 	if view.Failure != nil {
-		view.Failure.Call, view.Failure.Notes = nil, nil // those of maxListed jobs could exceed protocol.MaxMessageBytes
+		// With maxListed jobs, these fields could exceed protocol.MaxMessageBytes.
+		view.Failure.Call, view.Failure.Notes = nil, nil
 	}
 	return view
 }

@@ -35,8 +35,8 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 	})
 }
 
-// readLogs sends the log pages that workers have stored. Workers' clocks differ, so a new page may
-// sort before an old one, and sent pages are remembered by name.
+// readLogs sends the log pages that workers have stored. It remembers sent pages by name, because workers' clocks
+// differ and a new page may sort before an old page.
 func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
 	type end struct {
 		over bool
@@ -61,7 +61,7 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, fol
 			err = context.Cause(ctx)
 		}
 	}
-	return l.orChanged(ctx, err, func() error { // a removal deletes pages, which then are not even listed
+	return l.orChanged(ctx, err, func() error { // if the job was removed, pages may be missing without an error
 		_, err := l.find(id)
 		return err
 	})

@@ -36,7 +36,7 @@ func (f Metrics) Collect(to chan<- prometheus.Metric) {
 	if err != nil {
 		to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
 	}
-	if free := store.Spare(f.Coordinator.config.Store); free < math.MaxInt64 { // the owner never waits for a disk
+	if free := store.Spare(f.Coordinator.config.Store); free < math.MaxInt64 { // checked here, so that the owner never waits for a disk
 		all.add("store_free_bytes", "Bytes that jobs can still write to the store. A bucket has no such limit.", float64(max(free, 0)))
 	}
 	for _, m := range all {
@@ -49,8 +49,9 @@ var errBusy = errors.New("the coordinator is too busy to report its metrics")
 // scrape holds the metrics of one scrape.
 type scrape []prometheus.Metric
 
-// add adds a metric. Label is empty, or a label's name and value. A metric whose name ends in _total
-// is a counter. Those of a stream start with its job, and the others when this coordinator becomes the leader.
+// add adds a metric. The argument label is either empty or a label's name and value. A metric whose name ends in
+// _total is a counter. A stream's counters start with its job; all other counters start when this coordinator
+// becomes the leader.
 func (s *scrape) add(name, help string, value float64, label ...string) {
 	kind := prometheus.GaugeValue
 	if strings.HasSuffix(name, "_total") {
@@ -96,7 +97,8 @@ func (s *scrape) addFleet(l *leader) {
 	}
 }
 
-// addStream labels a stream's metrics with its ID alone, because its name and its owner are not for monitors.
+// addStream adds a stream's metrics. They are labelled only with the job ID, because monitors must not see the
+// stream's name or owner.
 func (s *scrape) addStream(id string, f ledger.StreamFigures) {
 	s.add("stream_failed", "Whether a stream has failed, and no job has continued it.", oneIf(f.Failed), "id", id)
 	s.add("stream_lag_seconds", "How far a stream's results are behind its input.", f.Lag.Seconds(), "id", id)

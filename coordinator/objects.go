@@ -37,7 +37,8 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
 
-// checkReader authorizes a worker's read of an output from its holder, as permitObject would a read from the store.
+// checkReader authorizes a worker to read an output from its holder. It applies the same rules as permitObject
+// does for a read from the store.
 func (c *Coordinator) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	lease := r.GetLease()
 	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificate(), Token: r.GetToken()}); err != nil {
@@ -53,7 +54,8 @@ func (c *Coordinator) checkReader(ctx context.Context, r *workpb.CheckReaderRequ
 	return l.permitLease(ctx, lease, remote.Read, r.GetName())
 }
 
-// permitLease runs leaseCovers in the owner, and checks whose bookmark the object is part of.
+// permitLease runs leaseCovers in the owner goroutine. If the object is part of a bookmark, it also checks who
+// owns the bookmark.
 func (l *leader) permitLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
 	err := l.authorize(ctx, func() error { return l.leaseCovers(lease, op, object) })
 	if id := bookmark.IDOf(object); id != "" && err == nil {
@@ -68,7 +70,7 @@ func (l *leader) authorize(ctx context.Context, check func() error) error {
 	if err := l.post(ctx, func() { answer <- check() }); err != nil {
 		return clientError(err)
 	}
-	select { // not ask, which would wait for the log
+	select { // don't use ask, which would wait for the log
 	case err := <-answer:
 		return err
 	case <-l.ctx.Done():

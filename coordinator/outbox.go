@@ -16,8 +16,9 @@ var errSlowWorker = errors.New("outbox: the worker reads its messages too slowly
 // prompt.
 const maxMessageBytes = 256 << 10
 
-// outbox collects the orders for one worker while the previous message is being written. A single
-// order leaves at once, and many orders share a message. One goroutine takes, and any may put.
+// outbox collects the orders for one worker while the previous message is being written. If the writer is idle, an
+// order is sent at once; otherwise orders are batched into one message. Only one goroutine may call Take, but any
+// may call Put.
 type outbox struct {
 	limit int
 

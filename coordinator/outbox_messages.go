@@ -12,7 +12,7 @@ import (
 // countItems returns the number of items in a message.
 func countItems(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
-	if n += len(m.HandOver); len(m.DropHeld) > 0 { // a stage may have more outputs than a queue has room
+	if n += len(m.HandOver); len(m.DropHeld) > 0 { // DropHeld counts as one item: it may be longer than the queue's limit
 		n++
 	}
 	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
@@ -21,7 +21,7 @@ func countItems(m *workpb.SessionResponse) int {
 	return n
 }
 
-// reopensJob reports whether a later message has the context of a job that m ends. The two can't be
+// reopensJob reports whether the later message carries the context of a job that m ends. Such messages can't be
 // joined, because a worker handles a message's ended jobs last.
 func reopensJob(m, later *workpb.SessionResponse) bool {
 	return len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *workpb.JobContext) bool {
@@ -60,8 +60,8 @@ const (
 	splitBytes = 96
 )
 
-// splitMessage takes about room bytes off the front of a message. Contexts go before their grants, grants
-// before their revocations, and the ends of jobs last.
+// splitMessage removes about room bytes from the front of m, and returns them as a message. It takes contexts
+// before their grants, grants before their revocations, and ended jobs last.
 func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) {
 	first = &workpb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
@@ -71,7 +71,7 @@ func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionRes
 	first.EndedStages, m.EndedStages = m.EndedStages, nil
 	first.HandOver, m.HandOver = m.HandOver, nil
 	first.Acks, m.Acks = takeFront(&room, m.Acks, ackSize)
-	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize) // before the grants of a retry
+	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize) // must precede the grants of a retry
 	first.Jobs, m.Jobs = takeFront(&room, m.Jobs, contextSize)
 	first.Grants, m.Grants = takeFront(&room, m.Grants, leaseSize)
 	first.Revokes, m.Revokes = takeFront(&room, m.Revokes, revokeSize)
@@ -80,8 +80,8 @@ func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionRes
 	return first
 }
 
-// takeFront takes items from the front of a list while there is room. After a list is cut, no later list
-// gets any.
+// takeFront takes items from the front of a list while there is room. Once a list doesn't fit completely, later
+// calls with the same room take nothing.
 func takeFront[T any](room *int, list []T, size func(T) int) (first, rest []T) {
 	for i := range list {
 		if *room <= 0 {
@@ -94,7 +94,8 @@ func takeFront[T any](room *int, list []T, size func(T) int) (first, rest []T) {
 
 func ackSize(a *workpb.OutcomeAck) int { return fixedBytes + len(a.Refused) }
 
-// contextSize measures a context only once. Many messages share it, and it never changes.
+// contextSize returns the size of a context. It computes the size only once, because many messages share the
+// context and it never changes.
 func contextSize(c *workpb.JobContext) int {
 	return fixedBytes + proto.MarshalOptions{UseCachedSize: true}.Size(c)
 }

@@ -104,7 +104,7 @@ func TestTakeEndsWithItsContext(t *testing.T) {
 	}
 }
 
-// Otherwise the answers to heartbeats would add up until the worker seems slow.
+// Queued heartbeat answers count as one item. Otherwise they would add up until the worker seems slow.
 func TestQueuedHeartbeatsCountOnce(t *testing.T) {
 	b := newOutbox(16)
 	for i := range uint64(1000) {

@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// storeSpec writes the large fields of a new job into the store. The job waits for them as for an
+// storeSpec writes the large fields of a new job into the store. The job waits for these fields as it would for an
 // upload, so a client that gets an error can repeat its submission.
 func (l *leader) storeSpec(ctx context.Context, id plan.JobID, encoded []byte) error {
 	_, err := l.writeOverflow(ctx, id, output.JobPrefix(uint64(id)), encoded)
@@ -39,11 +39,11 @@ func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string
 	return stored, err
 }
 
-// shorten moves the large contexts and input lists of a message into the store. It runs outside the
-// owner. If the store fails or is slow, they stay in the message.
+// shorten moves the large contexts and input lists of a message into the store. It runs outside the owner
+// goroutine. If the store fails or is slow, the data stays in the message.
 func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 	write := func(job uint64, prefix string, fields proto.Message) *workpb.Overflow {
-		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4) // the answers to heartbeats wait
+		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4) // heartbeat answers are delayed meanwhile
 		defer cancel()
 		stored, err := l.writeOverflow(ctx, plan.JobID(job), prefix, plan.Marshal(fields))
 		if err != nil {

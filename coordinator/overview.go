@@ -25,15 +25,15 @@ const (
 	maxSamples            = 120
 )
 
-// Limits of the list that asks for attention.
+// Limits for the overview's list of items that need attention.
 const (
 	maxAttention = 20
-	// maxAlike limits each kind, so that many failed jobs don't hide a quarantined worker.
+	// maxAlike limits the items of each kind, so that many failed jobs don't hide a quarantined worker.
 	maxAlike       = 5
 	attentionBytes = 300
 	// failureShownFor is how long a failed job is listed.
 	failureShownFor = 24 * time.Hour
-	// waitShownAfter is the age from which a job without a running batch is listed.
+	// waitShownAfter is how old a job without a running batch must be before it is listed.
 	waitShownAfter = 5 * time.Second
 )
 
@@ -59,8 +59,8 @@ func (l *leader) measure() {
 	*h = usageHistory{samples: samples[max(len(samples)-maxSamples, 0):]}
 }
 
-// overview describes the cluster. Its numbers cover all jobs, and its texts only the jobs that the
-// caller may read.
+// overview describes the cluster. The counts cover all jobs, but texts are included only for jobs that the caller
+// may read.
 func (in *inspection) overview() *pb.Overview {
 	u := in.ledger.Usage()
 	_, wanted := in.ledger.Wanted(nil, in.now)
@@ -104,7 +104,7 @@ func (in *inspection) lagOf(j *state.Job) (lag, target time.Duration) {
 	if !j.Settings.Stream {
 		return 0, 0
 	}
-	view, _ := in.view(j.ID) // the job is known
+	view, _ := in.view(j.ID) // can't fail: the job exists
 	stream := view.GetStats().GetStream()
 	return stream.GetLag().AsDuration(), stream.GetTarget().AsDuration()
 }
@@ -123,7 +123,7 @@ func (in *inspection) waitText(j *state.Job) string {
 	return "It waits: " + cmp.Or(why.Sentence(reasons), "other jobs come first") + "."
 }
 
-// aboutJobs describes the first jobs that the caller may read.
+// aboutJobs returns attention items for the first maxAlike jobs that the caller may read.
 func (in *inspection) aboutJobs(jobs []*state.Job, describe func(*state.Job) string) (list []*pb.Attention) {
 	for _, j := range jobs {
 		if len(list) == maxAlike || !in.allows(in.call, j, toRead) {
@@ -156,8 +156,8 @@ func (in *inspection) aboutWorkers() (list []*pb.Attention) {
 	return list
 }
 
-// aboutCertificate warns of the coordinator's own certificate. A worker's may have been renewed
-// since it connected.
+// aboutCertificate warns if the coordinator's own certificate is about to expire. It ignores workers'
+// certificates, which may have been renewed since the workers connected.
 func (in *inspection) aboutCertificate() []*pb.Attention {
 	if in.certificateEnd.IsZero() || time.Until(in.certificateEnd) > identity.WarnBefore {
 		return nil

@@ -39,13 +39,13 @@ type owner struct {
 
 func newOwner(c *Coordinator) *owner {
 	return &owner{
-		c: c, logger: c.config.Logger, timer: time.NewTimer(time.Hour), // the leader sets it
+		c: c, logger: c.config.Logger, timer: time.NewTimer(time.Hour), // the leader resets the timer
 		replica: dispatch.Replica{State: state.New()}, members: make(map[string]gossip.Member),
 	}
 }
 
-// begin opens the log, and returns the channel that signals its news. Without a log, this
-// coordinator leads at once.
+// begin opens the log, and returns the channel that signals log events. Without a log, this coordinator becomes
+// the leader at once.
 func (o *owner) begin() (news <-chan struct{}, err error) {
 	if !o.c.config.Lasting {
 		one := consensus.Leading{Term: 1}
@@ -154,7 +154,7 @@ func (o *owner) serve(k inboxItem) {
 	}
 }
 
-// follow handles the log's news, and starts a snapshot when one is due.
+// follow handles new events from the log, and starts a snapshot when one is due.
 func (o *owner) follow() error {
 	for _, n := range o.log.Turn() {
 		if err := o.handleNews(n); err != nil {
@@ -231,8 +231,8 @@ func (o *owner) lead(n consensus.Leading) {
 	o.c.config.Leads(uint64(n.Term), n.Log)
 }
 
-// resign ends the term, and its calls and sessions with an error. The replica continues from the
-// ledger's state, unless the log restores another.
+// resign ends the term, and fails its calls and sessions with the error why. The replica continues from the
+// ledger's state, unless the log restores a different state.
 func (o *owner) resign(why error) {
 	if o.leader == nil {
 		return

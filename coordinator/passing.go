@@ -124,8 +124,8 @@ func (f *resultFile) close() (err error) {
 // chunks cuts a file into messages, each with the token that resumes after it.
 type chunks struct {
 	send    func(*pb.ReadResultResponse) error
-	at      workpb.ResumeToken // the place after waiting
-	skip    int64              // bytes that a resumed reader has already
+	at      workpb.ResumeToken // the position after the bytes in waiting
+	skip    int64              // bytes that a resumed reader already has
 	waiting []byte
 }
 
@@ -149,7 +149,8 @@ func (c *chunks) add(pieces ...[]byte) error {
 	return nil
 }
 
-// endOutput sends a message even without data, because the output may soon be deleted behind the reader.
+// endOutput ends the current output. It sends a message even if there is no data, so that the client's token moves
+// past the output before the output is deleted.
 func (c *chunks) endOutput(carried []byte) error {
 	c.at.Outputs++
 	c.at.Bytes, c.at.Carried = 0, carried
@@ -162,15 +163,15 @@ func (c *chunks) flush() error {
 	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: plan.Marshal(&c.at)})
 }
 
-// oneSchema turns outputs of records into one Arrow stream. Each output starts with a schema, of which only
-// the first stays. An output's dictionaries replace those before it, as a stream allows.
+// oneSchema joins outputs of records into one Arrow stream. Each output starts with a schema, and only the first
+// schema is kept. An output's dictionaries replace the earlier dictionaries, which the Arrow stream format allows.
 type oneSchema struct {
 	sum    []byte // the hash of the first output's columns
-	first  string // those columns, for an error; empty in a resumed read
+	first  string // the first output's columns, for error messages; empty in a resumed read
 	inside bool   // an output has begun
 }
 
-// filter returns a frame as it belongs into the stream, or nil.
+// filter returns the frame in the form that goes into the stream, or nil if the frame is to be skipped.
 func (s *oneSchema) filter(frame []byte) ([]byte, error) {
 	isSchema := !s.inside && frame != nil
 	if s.inside = frame != nil; !isSchema {

@@ -53,8 +53,8 @@ func answers(ctx context.Context, conn *grpc.ClientConn, within time.Duration) b
 	return err == nil
 }
 
-// waitForLeaderLoss watches the leader of a standby. It returns true when the leader is lost, and
-// false when the context ends.
+// waitForLeaderLoss watches the leader on behalf of a standby. It returns true when the leader is lost, and false
+// when the context ends.
 func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 	conn, err := dialPeer(s.leader, c.config.Peers)
 	if err != nil {
@@ -63,7 +63,7 @@ func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 	}
 	defer conn.Close()
 	wait := max(firstAnswerWithin, s.takeoverDelay)
-	if _, _, err := net.SplitHostPort(s.leader); err != nil { // millrace run, or a restored backup
+	if _, _, err := net.SplitHostPort(s.leader); err != nil { // no real address: the log is from millrace run or a backup
 		wait = s.takeoverDelay
 	}
 	pause := time.NewTicker(askEvery)
@@ -85,8 +85,8 @@ func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 	}
 }
 
-// followLeader waits until a coordinator confirms that it leads, and returns when it stops leading.
-// Frozen means that gossip called the leader dead, and the leader then failed to answer.
+// followLeader waits until a coordinator confirms that it leads, and returns when it stops leading. The result
+// frozen is true if gossip reported the leader dead and the leader then failed to answer.
 func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration, suspected <-chan struct{}) (confirmed, frozen bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -102,7 +102,7 @@ func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration
 	}
 	go func() {
 		defer cancel()
-		_, _ = stream.Recv() // only a change is sent
+		_, _ = stream.Recv() // blocks until the health status changes
 	}()
 	for {
 		select {

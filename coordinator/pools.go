@@ -25,7 +25,7 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 	if err != nil {
 		return nil, err
 	}
-	const allowStale = true // a report is not logged, and the next one corrects its answer
+	const allowStale = true // reports are not logged, and the next report corrects a stale answer
 	return ask(allowingStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
 		if l.step(ledger.PoolReported{Pool: clippedPool(r.Pool), Ends: r.Ends}).Code == ledger.AnswerFull {
 			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)

@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// largeOutput is more than fits into a narrow connection.
+// largeOutput is larger than the buffers of a narrow connection (see dialNarrow).
 var largeOutput = strings.Repeat("x", 399_999) + "\n"
 
 const largeBatches = 4
@@ -55,8 +55,8 @@ func (w *world) runLargeJob(f *fakeWorker) (id string) {
 	return job.GetId()
 }
 
-// slowReads read a large job in each way. They call pause after the first data, and return an error
-// unless they get all of the rest.
+// slowReads has a function for each way to read a large job. Each calls pause after the first data, and returns an
+// error unless it gets all of the remaining data.
 var slowReads = map[string]func(ctx context.Context, client *api.Client, id string, pause func()) error{
 	"result": func(ctx context.Context, client *api.Client, id string, pause func()) error {
 		r, err := client.Result(ctx, id)
@@ -163,7 +163,7 @@ func TestAResumedReaderLearnsOfARestart(t *testing.T) {
 	})
 }
 
-// The first read was sent in full, and its client has to read again.
+// The first read was sent in full, but its client reads the result again.
 func TestAReadOnceResultStaysForItsResumedReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := &network{}

@@ -14,19 +14,21 @@ import (
 )
 
 const (
-	// pairBytes is the memory of an executor's call and of its keeper's.
+	// pairBytes is the memory for two relay calls: an executor's call and the matching call of its keeper.
 	pairBytes = 2 * (streamWindow + relay.CallBytes)
-	// relayCheckEvery is how long an executor can get records after its lease has ended.
+	// relayCheckEvery is how often an executor's lease is checked. The executor can receive records for this long
+	// after its lease has ended.
 	relayCheckEvery = 5 * time.Second
 )
 
-// relayService connects the keepers of streams with their executors. Their bytes bypass the owner.
+// relayService connects the keepers of streams with their executors. The relayed data doesn't pass through the
+// owner goroutine.
 type relayService struct {
 	workpb.UnimplementedRelayServiceServer
 	c *Coordinator
 }
 
-// Relay serves a call until the term ends, at the latest.
+// Relay serves one relay call. The call ends with the term at the latest.
 func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
@@ -46,7 +48,8 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	if err := l.permitRelay(ctx, lease); err != nil {
 		return err
 	}
-	// The executor pays for both calls, so that waiting executors can't lock their keeper out.
+	// The executor is charged for both calls, so that waiting executors can't use up the memory that their keeper
+	// needs.
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_EXECUTE {
 		payer := fmt.Sprint("stream ", lease.GetRange().GetJob())
 		if err := s.c.results.Take(ctx, payer, pairBytes); err != nil {

@@ -58,7 +58,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	return batch, err
 }
 
-// lacksSplits reports whether a lease reads fragments, and doesn't have them yet.
+// lacksSplits reports whether a lease reads fragments but doesn't have its splits yet.
 func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
 	splits, stage := lease.GetSplits(), lease.GetRange().GetStage()
 	scans := stage > 0 && plan.Scans(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
@@ -75,7 +75,7 @@ type replay struct {
 	name string
 }
 
-// batch returns the batch of a range of a scanning stage, or the failed batch if wanted is nil.
+// batch returns the batch for the wanted range of a scanning stage. If wanted is nil, it returns the failed batch.
 func (r *replay) batch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
 	lease, err := r.find(wanted)
 	if err != nil {
@@ -157,7 +157,7 @@ func (r *replay) stageRead(f *facts.Fault) string {
 	return r.job.StagePlan(stage).Name
 }
 
-// lease makes up a lease for a range. It is never granted.
+// lease builds a synthetic lease for a range. The lease is never granted.
 func (r *replay) lease(at plan.Range) *workpb.Lease {
 	may := r.job.MaxBad()
 	skip := may.Of(float64(at.To - at.From))
@@ -224,13 +224,13 @@ func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb
 	return nil, s.beyond()
 }
 
-// locate returns the range of a part of one file, in the first stage that scans it. Without an end,
-// it runs to the end of the file.
+// locate converts a place in one file to a range of the first stage that scans the file. If the place has no end,
+// the range extends to the end of the file.
 func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error) {
 	if s.plan == nil {
 		return nil, noPlan(s.job)
 	}
-	starts := []int64{0} // of each fragment so far
+	starts := []int64{0} // the start position of each fragment so far
 	for f, err := range s.from(ctx, 0) {
 		if err != nil {
 			return nil, s.unreadable(err)

@@ -11,15 +11,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// repeatBeatAfter is the time without a heartbeat after which any other message counts as one.
+// repeatBeatAfter is how long after the last heartbeat any other message also counts as a heartbeat.
 const repeatBeatAfter = 2 * time.Second
 
-// requests is a session's stream that joins the pieces of large requests. On a slow link, heartbeats wait behind
-// those. A worker whose messages arrive is alive, so the stream then repeats its last heartbeat.
+// requests wraps a session's stream and reassembles large requests from their pieces. On a slow link, heartbeats
+// queue behind the pieces. Arriving pieces prove that the worker is alive, so the wrapper repeats the worker's
+// last heartbeat meanwhile.
 type requests struct {
 	sessionStream
 	joined []byte            // the pieces so far
-	beat   *workpb.Heartbeat // without progress; nil before the attach
+	beat   *workpb.Heartbeat // the heartbeat to repeat, without progress; nil before the attach
 	beatAt time.Time
 }
 
@@ -49,7 +50,7 @@ func (r *requests) Recv() (*workpb.SessionRequest, error) {
 	}
 }
 
-// join returns the request that a message completes; nil if more pieces follow.
+// join adds a message to the pieces so far. It returns the complete request, or nil if more pieces follow.
 func (r *requests) join(m *workpb.SessionRequest) (*workpb.SessionRequest, error) {
 	switch {
 	case r.joined == nil && len(m.GetPiece()) == 0:

@@ -25,17 +25,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A result is the outputs of a job's last stage, in source order. A kept result is read when the
-// job is done. A read-once result is streamed while the job runs, and deleted behind its reader.
-// The deletion lags enough for a client to resume after a broken connection.
-// An unordered result is a read-once result whose parts don't wait for earlier ones.
+// A result consists of the outputs of a job's last stage, in source order. A kept result is read when the job is
+// done. A read-once result is streamed while the job runs, and each part is deleted after it has been read. The
+// deletion lags enough for a client to resume after a broken connection. An unordered result is a read-once result
+// whose parts are sent as soon as they are done.
 
 const (
-	// inFlight is how many sent bytes a client may not have read yet: its window, which gRPC grows
-	// to 16 MiB, and a few messages.
+	// inFlight is the most bytes that can be sent but not yet read by a client: the flow-control window, which
+	// gRPC grows to 16 MiB, plus a few messages.
 	inFlight = 24 << 20
-	// partsInFlight limits the sent parts that are kept. With tiny parts, a connection may hold
-	// more, and its client then can't resume.
+	// partsInFlight limits how many sent parts are kept for resuming. If parts are tiny, more than this may be in
+	// flight, and the client then can't resume.
 	partsInFlight = 100_000
 	// resumeWithin is how long the end of a read-once result is kept after it was sent.
 	resumeWithin = time.Minute
@@ -65,7 +65,7 @@ type reading struct {
 	id plan.JobID
 	to resultWriter
 
-	peeks   bool          // a stale read, which leaves a read-once result to its reader
+	peeks   bool          // a stale read, which doesn't consume a read-once result
 	version *uint64       // the job's Basis when the client got its first header; nil before
 	opened  bool          // at and skip are set; belongs to the owner
 	at      plan.Position // the end of the parts found so far
@@ -101,8 +101,8 @@ type found struct {
 	last   bool
 }
 
-// read writes the result of a job, after the outputs that the token counts. The token may be nil.
-// An unordered result keeps its ranges up to date.
+// read writes the result of a job, starting after the outputs that the resume token counts. The token may be nil.
+// For an unordered result, read keeps the token's ranges up to date.
 func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeToken, to resultWriter) error {
 	if allowsStale(ctx) {
 		secrets, err := l.askSecrets(ctx, id)
@@ -147,9 +147,9 @@ func (r *reading) run(ctx context.Context, sub *subscriber) error {
 	return err
 }
 
-// orChanged returns the error that check finds, or else the read's own. A restart, a retry or a
-// removal deletes objects that a reader has yet to open, and is the better explanation. The owner
-// calls check.
+// orChanged replaces a read's error with the error from check, if there is one. A restart, a retry or a removal
+// deletes objects that the reader has yet to open, and explains the failure better than a missing object does. The
+// function check runs in the owner goroutine.
 func (l *leader) orChanged(ctx context.Context, err error, check func() error) error {
 	cause, _ := askAgain(ctx, l, func() (error, error) { return check(), nil })
 	return cmp.Or(cause, err)
@@ -169,7 +169,7 @@ func (r *reading) check() error {
 	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.names.name(r.id))
 }
 
-// report gives the ledger the reader's progress, unless that belongs to a discarded result.
+// report passes the reader's progress to the ledger, unless the result being read has been discarded.
 func (r *reading) report(e ledger.Event) {
 	r.l.later(func() {
 		if r.check() == nil {
@@ -326,7 +326,8 @@ func (r *reading) passNext(ctx context.Context, p part) (plan.Position, error) {
 	return r.at, err
 }
 
-// passPart writes the outputs of a part that the client doesn't have yet. It calls ending before the end of each.
+// passPart writes the outputs of a part that the client doesn't have yet. It calls the function ending just before
+// it ends each output.
 func (r *reading) passPart(ctx context.Context, p part, ending func()) error {
 	if r.skip >= p.GetCount() {
 		r.skip -= p.GetCount()
@@ -419,7 +420,8 @@ func ended(o *workpb.Output, outputs int64, err error) error {
 	return unread(err)
 }
 
-// unread converts an error of the store. A client retries it unless the object is damaged.
+// unread converts an error from reading the store. The client retries after the converted error, unless the object
+// is damaged.
 func unread(err error) error {
 	if d, ok := errors.AsType[*store.Damage](err); ok {
 		return rpc.Errorf(api.Internal, "part of the job's output can't be read: %v; %s", d, store.DamageAdvice)

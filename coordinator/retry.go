@@ -24,7 +24,7 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if err != nil {
 		return nil, err
 	}
-	if len(r.GetChanges().GetStages()) > 0 { // they are unchecked, and may be nested to any depth
+	if len(r.GetChanges().GetStages()) > 0 { // stages are not validated here, and may be nested to any depth
 		return nil, rpc.Errorf(api.Invalid, "a retry can't change the stages of a job: leave them out, or start a new job")
 	}
 	change, err := l.revise(ctx, id, r)
@@ -37,13 +37,14 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	return l.retry(ctx, change)
 }
 
-// repeat continues the job of a used key, and completes the response.
+// repeat handles a submission whose key already has a job. It retries that job if it has ended incomplete, and
+// fills in the response.
 func (l *leader) repeat(ctx context.Context, id plan.JobID, r *pb.SubmitJobRequest, response *pb.SubmitJobResponse) error {
 	job := response.Job
 	if job.State == pb.JobState_JOB_STATE_DONE || api.HasResult(job) && !job.Retriable {
 		return nil
 	}
-	if cause := note.StartedOnce.In(job.Failure.GetNotes()); cause != nil { // a script's repetition is no decision of its user
+	if cause := note.StartedOnce.In(job.Failure.GetNotes()); cause != nil { // needs an explicit retry, not just a rerun of a script
 		return refused(api.Conflict, cause)
 	}
 	change, err := l.revise(ctx, id, &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser()})
@@ -59,13 +60,13 @@ func (l *leader) repeat(ctx context.Context, id plan.JobID, r *pb.SubmitJobReque
 	return err
 }
 
-// retry reopens a job with a change.
+// retry applies a change to an ended job and reopens it.
 func (l *leader) retry(ctx context.Context, c *change) (*pb.RetryJobResponse, error) {
 	return whenReady(ctx, l, c, func(sj *state.Job) (*pb.RetryJobResponse, error) { return l.reopen(sj, c) })
 }
 
-// whenReady stores the large fields of a change. The owner then calls do, once the cleanup after the job's end is
-// complete.
+// whenReady stores the large fields of a change, and waits until the cleanup of the ended job is complete. It then
+// calls the function do in the owner goroutine.
 func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.Job) (*T, error)) (*T, error) {
 	fits, release := l.c.reserveSpace(proto.Size(c.Revision) + len(c.large))
 	defer release()
@@ -98,8 +99,8 @@ func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.
 	return nil, err
 }
 
-// cleanedUp returns a channel that closes when the cleanup after a job's end is complete, or nil if
-// it is. A retry must wait for that, or the cleanup would delete its outputs.
+// cleanedUp returns a channel that closes when the cleanup of an ended job is complete, or nil if it is already
+// complete. A retry must wait for the cleanup, which would otherwise delete the retry's outputs.
 func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 	if l.dispatcher.Ending(id) { // the cleanup starts before the caller's answer leaves
 		now := make(chan struct{})
@@ -109,7 +110,7 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 	return l.housekeeping.deleting(id)
 }
 
-// reopen has the ledger reopen a job. Asking again while the retry runs changes nothing.
+// reopen asks the ledger to reopen a job. Asking again while the retry runs changes nothing.
 func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
 	if hasRunSince := c.live || sj.Basis != c.basis; hasRunSince && c.Revision != nil && sj.Phase.Over() {
 		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.names.name(sj.ID))
@@ -120,7 +121,7 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	switch a := l.step(c.JobRetried); {
 	case a.Code == ledger.AnswerOK:
 		l.job(sj.ID).decoded = decoded{}
-	case a.Code == ledger.AnswerRunning && l.c.config.LoneWorker: // it finishes the commit of an earlier process
+	case a.Code == ledger.AnswerRunning && l.c.config.LoneWorker: // the job is finishing a commit that an earlier process began
 	case a.Code == ledger.AnswerNothing:
 		return nil, l.nothingToRetry(sj)
 	case a.Code == ledger.AnswerRunning && (sj.Reopened == 0 || c.Revision != nil):
@@ -142,8 +143,8 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	return response, err
 }
 
-// checkRepair refuses a retry that would have to replace results which its destination can't take back. The
-// planner checks whatever needs a look at the destination.
+// checkRepair refuses a retry that would have to replace results in a destination that can't take them back, such
+// as a Kafka topic. Checks that need access to the destination are left to the planner.
 func checkRepair(sj *state.Job) error {
 	if !sj.CanReopen() || sj.Repair() != workpb.Repair_REPAIR_REPLACE {
 		return nil
@@ -166,8 +167,8 @@ func checkRepair(sj *state.Job) error {
 		"run the records that were set aside as a new job", obstacle)
 }
 
-// keepsNamedFiles reports whether a retry runs a stage again whose named files are committed. It can't replace
-// them, so it skips their items.
+// keepsNamedFiles reports whether a retry reruns a stage whose named files are already committed. The retry can't
+// replace these files, so it skips the items that produced them.
 func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 	if len(sj.Commits) == 0 || jobspec.NamingStage(spec) == nil {
 		return false
@@ -176,7 +177,8 @@ func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 	return stage > 0
 }
 
-// checkNamedRepair refuses such a retry if an existing file may not be the output of the item that now has its name.
+// checkNamedRepair refuses a retry that keeps named files (see keepsNamedFiles) if an existing file might not have
+// come from the item that now maps to its name.
 func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
 	switch _, onlyGrows := sj.RedoneCalls(); {
@@ -191,7 +193,8 @@ func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 	return nil
 }
 
-// skippingExisting returns a copy of a spec with named files, which skips the items whose file exists.
+// skippingExisting returns a copy of a spec with named files. The copy skips the items whose output file already
+// exists.
 func skippingExisting(spec *pb.JobSpec) *pb.JobSpec {
 	spec = plan.Copy(spec)
 	spec.Sink = proto.CloneOf(spec.Sink)

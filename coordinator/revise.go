@@ -30,13 +30,13 @@ type change struct {
 	large []byte   // see wire.Shorten
 	code  []string // see RetryJobResponse.changed_code
 
-	// The job when the change was made.
+	// The state of the job when the change was prepared.
 	basis        uint64
 	settings     *facts.Settings
 	stages       []*workpb.StagePlan
 	live         bool
-	keepsPlan    bool // it has ended with finished batches
-	lacksUploads bool // it has ended during an upload
+	keepsPlan    bool // the job ended with finished batches
+	lacksUploads bool // the job ended during an upload
 }
 
 // revise applies a request's changes to a copy of a job's definition, and checks the result.
@@ -87,12 +87,13 @@ func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobReques
 	return c, nil
 }
 
-// definitionOf returns a job's spec and uploads, which an overflow.Reader must complete.
+// definitionOf returns a job's spec and uploads. The caller must fill in their large fields with an
+// overflow.Reader.
 func definitionOf(sj *state.Job) *workpb.JobContext {
 	return &workpb.JobContext{Spec: wire.Spec(sj.Spec), Uploads: wire.Uploads(sj.Uploads), Overflow: sj.StoredSpec()}
 }
 
-// checkChange gives a changed job the checks of a new submission, and those of a retry.
+// checkChange validates a changed job like a new submission, and also checks that a retry may make this change.
 func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobContext, r *pb.SubmitJobRequest) error {
 	caller, err := submitter(ctx, r)
 	if err = cmp.Or(err, checkSubmission(r, l.c.config.LoneWorker), checkUploads(r.Uploads, l.c.config.MaxUpload)); err != nil {
@@ -116,8 +117,9 @@ func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobCont
 	return nil
 }
 
-// withPrograms appends the new and the changed programs to a job's uploads, and names the changed ones. An
-// object never changes, so each version of a file has its own index, and the last one counts.
+// withPrograms appends the new and the changed programs to a job's uploads, and also returns the names of the
+// changed programs. Objects are immutable, so each version of a file has its own index, and the last version is
+// used.
 func withPrograms(files, current []*pb.Upload) (all []*pb.Upload, replaced []string) {
 	all, latest := slices.Clip(files), output.LatestPrograms(files)
 	for n, f := range current {
@@ -154,7 +156,8 @@ func changedModules(before, after *pb.JobSpec) (paths []string) {
 	return paths
 }
 
-// moduleVersion returns a module's text, or the version that it declares. A generated text differs in each run.
+// moduleVersion returns the version that a module declares, or else its source text. The text alone is not enough,
+// because generated code differs in each run.
 func moduleVersion(stage *pb.Stage) string {
 	text := stage.GetPythonOptions().GetModule()
 	if _, rest, found := strings.Cut(text, "# millrace-version:"); found && strings.HasPrefix(stage.GetPython(), "<") {

@@ -66,11 +66,11 @@ func (s sealer) sum(key []byte, lease leaseRef) []byte {
 	return mac.Sum(nil)[:sealBytes]
 }
 
-// dropUnsealed takes the claims without a valid seal out of a worker's message.
+// dropUnsealed removes the claims without a valid seal from a worker's message.
 //
-// A held lease is left out, so the worker stops it. An outcome becomes a hand-back,
-// which the ledger applies only to a live lease of the same worker. So an honest worker
-// whose seal has a retired key gets its acknowledgement, and the batch runs again.
+// Such a held lease is omitted, so the worker is told to stop it. Such an outcome is turned into a hand-back,
+// which the ledger applies only to a live lease of the same worker. So an honest worker whose seal was made with a
+// retired key still gets its acknowledgement, and the batch runs again.
 func (l *leader) dropUnsealed(s *session, request *workpb.SessionRequest) {
 	voided := 0
 	if a := request.GetAttach(); a != nil {

@@ -51,7 +51,8 @@ func TestTheSealCoversEveryField(t *testing.T) {
 	}
 }
 
-// The thief knows the leases and their seals. The second leader has a new first key.
+// Another worker knows the leases and their seals, and tries to report them. The second leader seals with a new
+// key.
 func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net, config := &network{}, lasting(store.NewMemory(), one)
@@ -126,7 +127,7 @@ func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
 	})
 }
 
-// A refusal would make the worker delete dead letters that the job keeps.
+// The repeated report must be accepted. A refusal would make the worker delete dead letters that the job keeps.
 func TestAnOutcomeWithStoredLettersIsReportedTwice(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		w.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(10)} })
@@ -156,7 +157,7 @@ func TestAWorkerRestartsWithItsClockSetBack(t *testing.T) {
 		first.hangUp()
 		advance(4 * time.Second) // more than three heartbeats
 		w.dial().handshake(startedAt(2000))
-		advance(4 * time.Second) // this one falls silent, and its connection stays open
+		advance(4 * time.Second) // this process falls silent, and its connection stays open
 		w.dial().handshake(startedAt(1000))
 	})
 }

@@ -24,10 +24,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A program may print its environment, and pages are saved and passed on. So the texts that a page
-// gets of a job are searched for the secrets in the job's spec.
+// A program may print its environment, and people save and share web pages. So every text about a job that goes to
+// a web page is first searched for the secrets in the job's spec.
 
-// specRef leads to a job's spec outside the owner.
+// specRef is a reference through which a job's spec can be read outside the owner goroutine.
 type specRef struct {
 	id       plan.JobID
 	inline   []byte
@@ -37,7 +37,7 @@ type specRef struct {
 
 func specRefOf(j *state.Job) specRef { return specRef{j.ID, j.Spec, j.StoredSpec(), j.Settings} }
 
-// secrets returns the secrets of the job's spec, and those that its retries have replaced.
+// secrets returns the secrets in the job's spec, plus the former secrets that retries have replaced.
 func (r specRef) secrets(spec *pb.JobSpec) mask.Secrets {
 	return mask.Of(spec).With(r.settings.FormerSecrets)
 }
@@ -82,7 +82,8 @@ func (l *leader) askSecrets(ctx context.Context, id plan.JobID) (mask.Secrets, e
 	return l.secretsOf(ctx, ref)
 }
 
-// withheld ends the stale read of a result before a secret. Masking would damage encoded records.
+// withheld is a resultWriter for stale reads. It fails the read at the first frame that contains a secret, because
+// masking the secret would corrupt encoded records.
 type withheld struct {
 	resultWriter
 	secrets mask.Secrets
@@ -95,7 +96,7 @@ func (w withheld) take(frame []byte) error {
 	return w.resultWriter.take(frame)
 }
 
-// forDisplay makes a stale read's send function hide the job's secrets. Other reads get the exact bytes.
+// forDisplay wraps send so that it masks the job's secrets, if the read is stale. Other reads get the exact bytes.
 func forDisplay[M proto.Message](ctx context.Context, l *leader, id plan.JobID, send func(M) error) func(M) error {
 	if !allowsStale(ctx) {
 		return send
@@ -109,10 +110,10 @@ func forDisplay[M proto.Message](ctx context.Context, l *leader, id plan.JobID, 
 	}
 }
 
-// maxFormerSecrets limits the bytes of Settings.former_secrets. The latest ones stay.
+// maxFormerSecrets limits the bytes of Settings.former_secrets. The most recent secrets are kept.
 const maxFormerSecrets = 16 << 10
 
-// formerSecrets adds the secrets that a change of a job has replaced to a list.
+// formerSecrets returns the list former, extended by the secrets that are in before but no longer in after.
 func formerSecrets(former []string, before, after *pb.JobSpec) []string {
 	current, left := map[string]bool{}, maxFormerSecrets
 	for _, secret := range mask.Of(after) { // each line of a value is a secret, so there may be millions
@@ -121,14 +122,15 @@ func formerSecrets(former []string, before, after *pb.JobSpec) []string {
 	var kept []string
 	for _, secret := range slices.Concat([]string(mask.Of(before)), former) {
 		if len(secret) <= left && !current[secret] {
-			kept, left = append(kept, strings.Clone(secret)), left-len(secret) // a line would keep its whole value in memory
+			// Clone the line, or it would keep its whole value in memory.
+			kept, left = append(kept, strings.Clone(secret)), left-len(secret)
 		}
 	}
 	return kept
 }
 
-// forgetVariables removes the variables from a job that can't run again, and from its objects.
-// The caller must then replace the log, which still has them, by a snapshot.
+// forgetVariables removes the environment variables from a job that can't run again, and from its objects. The log
+// still contains them, so the caller must then replace the log with a snapshot.
 func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 	whole, err := overflow.NewReader(in).Context(ctx, definitionOf(j))
 	if err != nil {
@@ -158,7 +160,7 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 	return err
 }
 
-// maskLogs replaces the pages of a job's log that have a secret.
+// maskLogs masks the secrets in a job's stored log pages, by rewriting the pages that contain any.
 func maskLogs(ctx context.Context, in store.Store, id plan.JobID, secrets mask.Secrets) error {
 	for object, err := range in.List(ctx, output.LogPrefix(uint64(id)), "") {
 		if err != nil {

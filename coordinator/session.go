@@ -53,7 +53,7 @@ type session struct {
 	out   *workpb.SessionResponse // collects orders until the next flush
 	known knownJobs
 	left  bool   // the worker is draining
-	probe string // the store's probe, as the worker knows it
+	probe string // the name of the store probe that the worker was last sent
 }
 
 // knownJobs are the jobs that a worker holds data for, each with its latest grant in this session.
@@ -154,7 +154,7 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.
 	}
 	return l.post(ctx, func() {
 		if l.sessions[s.worker] != s {
-			return // a refused session may have the name and number of the current one
+			return // not the current session, even if it has the same name and number
 		}
 		s.left = s.left || request.GetDrain()
 		l.noteFullDisk(s.worker, request.GetOutcomes())
@@ -221,7 +221,8 @@ func (l *leader) attached(e ledger.Attached) {
 	l.to(e.Worker, e.Session).Attached = answer
 }
 
-// renewed answers a heartbeat. The answer also names a probe that the store has accepted since the attach.
+// renewed answers a heartbeat. If the store probe was created after the worker attached, the answer also names the
+// probe.
 func (l *leader) renewed(e ledger.Renewed) {
 	out := l.to(e.Worker, e.Session)
 	if out == nil {
@@ -242,7 +243,7 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 		id := plan.JobID(number)
 		sj := l.ledger.State().Job(id)
 		if sj == nil || sj.Phase.Over() && !keepsFiles(sj) {
-			s.known[id] = lastGrant{} // until the release below
+			s.known[id] = lastGrant{} // release, below, removes the entry
 		} else {
 			l.hold(s, id, s.known[id])
 		}

@@ -225,7 +225,7 @@ func TestReturningWorkerLearnsOfEndedJobs(t *testing.T) {
 	})
 }
 
-// A job's end goes only to the workers that hold its data, also from an earlier session.
+// A job's end is announced only to the workers that hold its data, including data from an earlier session.
 func TestJobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		had := w.attach("had", 1)

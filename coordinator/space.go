@@ -15,8 +15,9 @@ var errStoreFull = rpc.Errorf(api.Full, "there is no room for this job in the co
 // isFull reports whether an error comes from a full disk.
 func isFull(err error) bool { return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) }
 
-// reserveSpace reports whether a submission of this size leaves the log's reserve free,
-// together with the other submissions that are not yet written. Call release in either case.
+// reserveSpace reports whether the store has room for a submission of this size without using the space reserved
+// for the log. It also counts other submissions that are not yet written. The caller must call release even if
+// fits is false.
 func (c *Coordinator) reserveSpace(bytes int) (fits bool, release func()) {
 	fits = c.reserved.Add(int64(bytes)) <= store.Spare(c.config.Store)
 	return fits, func() { c.reserved.Add(-int64(bytes)) }

@@ -36,7 +36,8 @@ func (d smallDisk) Create(ctx context.Context, name string, content io.Reader) e
 	if err != nil {
 		return err
 	}
-	diskWrites.Lock() // otherwise many entries could take the space that a snapshot has found
+	// Serialize writes, or many entries could take the space that a snapshot has just found free.
+	diskWrites.Lock()
 	defer diskWrites.Unlock()
 	needs := int64(len(data))
 	if strings.Contains(name, "snapshot") {

@@ -9,12 +9,12 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 )
 
-// A leader whose store fails can't learn from the log that a standby has taken over. So it
-// keeps no client waiting: calls and streams end with UNAVAILABLE, and the clients retry.
-// Workers keep their sessions until gossip names a new leader.
+// A leader whose store fails can't learn from the log that a standby has taken over. So it doesn't keep clients
+// waiting: calls and streams end with UNAVAILABLE, and the clients retry. Workers keep their sessions until gossip
+// names a new leader.
 
-// healthyPeriod is a period of a term in which the store works and the owner makes progress. Its context
-// ends with the error for calls, or with the term.
+// healthyPeriod is a part of a term during which the store works and the owner makes progress. Its context is
+// cancelled when the period or the term ends. The context's cause is the error to return to calls.
 type healthyPeriod struct {
 	ctx context.Context
 	end context.CancelCauseFunc
@@ -25,7 +25,7 @@ func newHealthyPeriod(term context.Context) *healthyPeriod {
 	return &healthyPeriod{ctx, end}
 }
 
-// stall records that the store fails, or with nil that it works again.
+// stall records that the store is failing. A nil error records that it works again.
 func (l *leader) stall(why error) {
 	if why == nil && !l.dispatcher.Stalled {
 		return
@@ -34,7 +34,7 @@ func (l *leader) stall(why error) {
 	l.resetHealthyPeriod(why)
 }
 
-// resetHealthyPeriod ends the healthy period with an error, or with nil begins the next one. Any goroutine may
+// resetHealthyPeriod ends the healthy period with an error. A nil error begins the next period. Any goroutine may
 // call it.
 func (l *leader) resetHealthyPeriod(why error) {
 	next := newHealthyPeriod(l.ctx)
@@ -44,7 +44,7 @@ func (l *leader) resetHealthyPeriod(why error) {
 	l.healthy.Swap(next).end(why)
 }
 
-// stall records that the store fails, or with nil that it works again.
+// stall records that the store is failing. A nil error records that it works again.
 func (o *owner) stall(why error) {
 	if why != nil {
 		redirect := *api.AsError(why)
@@ -60,15 +60,15 @@ func (o *owner) stall(why error) {
 	}
 }
 
-// successor returns the address of the coordinator that, by gossip, leads a later term than
-// this one has read of. It is empty if there is none.
+// successor returns the address of the coordinator that, according to gossip, leads a later term than any that
+// this coordinator has seen in the log. It returns "" if there is none.
 func (o *owner) successor() string {
 	log, _ := o.position()
 	return successor(maps.Values(o.members), log, uint64(max(o.standby.term, o.standby.led)))
 }
 
-// successor returns the address of the member that leads a log in the latest term after the given
-// one, or "". The zero name matches every log.
+// successor returns the address of the member that leads the given log in the highest term after the given term,
+// or "" if there is none. A zero log name matches every log.
 func successor(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
 	for m := range members {
 		sameLog := m.Log == log || log == gossip.LogName{}

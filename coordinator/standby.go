@@ -13,15 +13,15 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// A standby watches the leader's health service, and takes over when that stops confirming the
-// leadership. If the standby is wrong, the store decides: the coordinator that fails to write the
-// next log entry becomes the standby.
+// A standby watches the leader's health service, and takes over when the service stops confirming the leadership.
+// If the old leader is in fact alive, the store breaks the tie: the coordinator that fails to write the next log
+// entry becomes the standby.
 
 const (
 	// takeoverDelay is how long the leader may fail to confirm that it leads. It doubles after each
 	// short term, up to maxTakeoverDelay.
 	takeoverDelay, maxTakeoverDelay = 500 * time.Millisecond, 20 * time.Second
-	// shortTerm is the length below which a term suggests that coordinators depose each other.
+	// shortTerm is the threshold for a short term. Short terms suggest that coordinators keep deposing each other.
 	shortTerm = 30 * time.Second
 )
 
@@ -38,13 +38,13 @@ type standby struct {
 	asked consensus.Term // the highest term that this process has tried to take over
 }
 
-// led records the leader of a term. The error says that another live coordinator has this
-// one's address: each would take the other for its own dead predecessor, and depose it.
+// led records the leader of a term. It returns an error if another live coordinator uses this coordinator's
+// address. Each would mistake the other for its own dead predecessor, and depose it.
 func (o *owner) led(n consensus.Led) error {
 	s := &o.standby
 	s.term, s.leader, s.since, s.takeoverDelay = n.Term, n.Leader, time.Now(), max(s.takeoverDelay, takeoverDelay)
 	switch {
-	case n.Term <= s.led: // it was deposed and reads the log again; a later term follows
+	case n.Term <= s.led: // this process was deposed and is rereading the log; a later term follows
 		o.unwatch()
 		o.c.route(nil, o.stalled)
 	case n.Leader != o.c.config.Address:
@@ -103,8 +103,8 @@ func (o *owner) leaderLost(term consensus.Term, why string) {
 	o.takeOver()
 }
 
-// checkLeaderGossip takes over from a leader that has left. A leader that gossip calls dead is
-// asked first, because gossip is often wrong on a busy machine.
+// checkLeaderGossip takes over if gossip says that the leader has left. If gossip says that the leader is dead,
+// the standby first checks with the leader itself, because gossip is often wrong on a busy machine.
 func (o *owner) checkLeaderGossip(m gossip.Member) {
 	if !slices.Contains(m.Addresses, o.standby.leader) || m.Incarnation < o.members[m.Name].Incarnation {
 		return
@@ -134,8 +134,8 @@ func (s *fleetService) DescribeCoordinator(ctx context.Context, r *pb.DescribeCo
 	return state, clientError(err)
 }
 
-// describeLeader returns this coordinator's state, or the error for calls unless the log confirms
-// that it leads. An idle leader may be deposed without knowing it.
+// describeLeader returns this coordinator's state once the log has confirmed that it leads, and an error
+// otherwise. The confirmation is needed because an idle leader may be deposed without knowing it.
 func (c *Coordinator) describeLeader(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
 	return askLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) { return c.owner.describe(), nil })
 }

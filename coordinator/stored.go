@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/store/overflow"
 )
 
-// Stored is the only job of a store that no coordinator uses, as in the record of a local run.
+// Stored is the single job in a store that no coordinator is using, such as the record of a local run.
 type Stored struct {
 	store store.Store
 	place consensus.Place
@@ -60,7 +60,7 @@ func (s *Stored) Spec(ctx context.Context) (*pb.JobSpec, error) {
 	return whole.GetSpec(), err
 }
 
-// Consumed reports whether a part of the result was deleted behind its reader.
+// Consumed reports whether a part of a read-once result was already read and deleted.
 func (s *Stored) Consumed() bool { return s.job.Consumed() }
 
 // MayHaveCommitted reports whether the job's workers may have put a result into its output.
@@ -85,16 +85,18 @@ func (s *Stored) Bytes() (n int64) {
 	return n
 }
 
-// Release forgets what only a retry needs: the finished batches and the variables. Write deletes them.
+// Release drops the data that only a retry needs: the finished batches and the environment variables. The next
+// Write deletes that data from the store.
 func (s *Stored) Release(ctx context.Context, keepsResult bool) error {
 	s.job.Release(keepsResult)
 	return forgetVariables(ctx, s.store, s.job)
 }
 
-// Write leaves a log of one snapshot in a store, with the objects that the job needs. The store is empty, or is the
-// job's own. A process that dies in Write leaves the old state or the new one.
+// Write saves the job in a store, as a log of one snapshot plus the objects that the job needs. The store must be
+// empty, or be the job's own store. If the process dies during Write, the store has either the old state or the
+// new state.
 func (s *Stored) Write(ctx context.Context, to store.Store) error {
-	s.place.Number += 2 // the next entry may have been written without an answer
+	s.place.Number += 2 // skip an entry, which may have been written without an acknowledgement
 	snapshot := &consensus.Snapshot{Place: s.place, State: s.state.Snapshot()}
 	needed := map[string]bool{snapshot.Ref().Object(): true}
 	for o := range s.job.Objects() {

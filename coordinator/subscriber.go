@@ -34,9 +34,9 @@ func (s *subscriber) wait(ctx context.Context) error {
 	}
 }
 
-// subscribe runs the parts of a client's stream about a job, as host does. The stream counts against
-// its caller's share of a budget. The owner adds the subscriber before it serves any call of a part.
-// A stream in the budget of readers delays the job's expiry, unless it is a stale read.
+// subscribe serves a client's stream about a job, by running its parts as serveCall does. The stream counts
+// against the caller's share of the budget. The owner goroutine adds the subscriber before it serves any call from
+// a part. If the budget is l.readers, the stream delays the job's expiry, unless it is a stale read.
 func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error) error {
 	caller := admission.Caller(stream)
 	if !budget.Try(caller, 1) {
@@ -53,7 +53,7 @@ func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admiss
 	if err := l.try(queueing, func() { l.addSubscriber(id, s) }); err != nil {
 		return clientError(err)
 	}
-	// The client must get its error even if the inbox is full.
+	// Unsubscribe in the background, so that the client gets its error even if the inbox is full.
 	defer l.c.work.run(func() { l.later(func() { l.removeSubscriber(id, s) }) })
 	bound := make([]func(context.Context) error, len(parts))
 	for i, part := range parts {
@@ -65,7 +65,7 @@ func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admiss
 func (l *leader) addSubscriber(id plan.JobID, s *subscriber) {
 	j, err := l.find(id)
 	if err != nil {
-		return // the stream's first call reports it
+		return // the stream's first call reports the unknown job
 	}
 	j.subscribers[s] = struct{}{}
 	if s.reads {

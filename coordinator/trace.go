@@ -19,8 +19,8 @@ type jobTrace struct {
 	name string     // the span's ID for workers
 }
 
-// traced starts the span of the job that a step adds, within the client's trace if there is one.
-// The span starts first, because the step may already grant leases.
+// traced calls step, which adds a job, and starts that job's span. The span is part of the client's trace, if
+// there is one. It starts before the step, because the step may already grant leases.
 func (l *leader) traced(ctx context.Context, step func()) {
 	next := l.ledger.State().LastJob + 1
 	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.Header) {

@@ -33,7 +33,7 @@ func hasValidRanges(token *workpb.ResumeToken) bool {
 	return token.PartOutputs >= 0 && len(r)%2 == 0 && slices.IsSorted(append([]int64{0}, r...))
 }
 
-// gapFrom returns the first position from one on that the reader lacks.
+// gapFrom returns the first position at or after at that the reader doesn't have yet.
 func (u *unordered) gapFrom(at plan.Position) plan.Position {
 	if u.has.Overlaps(at, at+1) {
 		return u.has.List[u.has.After(at)].To
@@ -41,7 +41,7 @@ func (u *unordered) gapFrom(at plan.Position) plan.Position {
 	return at
 }
 
-// next returns done parts that the reader lacks. A part that it has begun comes first.
+// next returns finished parts that the reader doesn't have yet. A partly sent part comes first.
 func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
 	at, most := u.gapFrom(0), partsAtOnce
 	if begun := plan.Position(u.token.PartFrom); u.gapFrom(begun) == begun && g.Done.Overlaps(begun, begun+1) {
@@ -52,7 +52,7 @@ func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
 		if at = u.gapFrom(x.To); u.gapFrom(x.From) >= x.To {
 			continue
 		}
-		if x.Value != nil && u.has.Overlaps(x.From, x.To) { // they were joined behind another reader
+		if x.Value != nil && u.has.Overlaps(x.From, x.To) { // the outputs were joined after another reader passed them
 			return nil, rpc.Errorf(api.Conflict, "an unordered result can't be resumed from this place: read it again from its beginning")
 		}
 		parts = append(parts, part{x.Value, x.From, x.To})

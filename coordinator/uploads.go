@@ -81,7 +81,7 @@ type upload struct {
 	l       *leader
 	job     plan.JobID
 	at      uint32 // its index in the job's uploads
-	program string // if set, it decides on at
+	program string // if set, at is looked up by this program name
 	file    *pb.Upload
 	stream  grpc.ClientStreamingServer[pb.UploadFileRequest, pb.UploadFileResponse]
 	rest    []byte // received, and not yet read
@@ -150,8 +150,8 @@ func usedUploads(files []*pb.Upload) (used []int) {
 	return slices.Compact(used)
 }
 
-// stored reports whether an earlier call, whose answer was lost, has stored the file.
-// It deletes an object that has the file's name and another content.
+// stored reports whether the file was already stored by an earlier call whose answer was lost. If an object with
+// the file's name has different content, stored deletes it.
 func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 	in := u.l.c.config.Store
 	frames, err := output.OpenRange(ctx, in, name, 0, -1)
@@ -171,7 +171,7 @@ func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 	return err == nil, err
 }
 
-// jobEnds returns an error when the job ends.
+// jobEnds blocks until the job ends, and then returns an error.
 func (u *upload) jobEnds(ctx context.Context, sub *subscriber) error {
 	select {
 	case <-sub.ended:

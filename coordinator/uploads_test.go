@@ -57,7 +57,7 @@ func TestJobWaitsForItsUploads(t *testing.T) {
 		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
 		sent := make(chan int64, 100)
 		w.must(w.client.Upload(w.ctx, job.GetId(), files, func(n int64) { sent <- n }))
-		w.must(w.client.Upload(w.ctx, job.GetId(), nil, nil)) // the answer may have been lost
+		w.must(w.client.Upload(w.ctx, job.GetId(), nil, nil)) // repeat the call, as after a lost answer
 		close(sent)
 		total := int64(0)
 		for n := range sent {
@@ -175,7 +175,8 @@ func TestAnUploadMustMatchItsHash(t *testing.T) {
 	})
 }
 
-// uploadLists counts the listings of uploads. In a folder, each reads all entries.
+// uploadLists is a store that counts the listings of uploads. They are costly, because in a folder each listing
+// reads all entries.
 type uploadLists struct {
 	store.Store
 	n atomic.Int32

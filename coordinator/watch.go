@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// watchEvery is the shortest time between two updates of a job. A watcher's first update and the
-// job's last one are sent at once.
+// watchEvery is the shortest time between two updates of a job. A watcher's first update and the job's final
+// update are sent without delay.
 const watchEvery = 100 * time.Millisecond
 
 // update is a WatchJobResponse. The first watcher encodes it, and all watchers share its bytes.
@@ -65,8 +65,8 @@ func (l *leader) watch(ctx context.Context, id plan.JobID, stream grpc.ServerStr
 	return err
 }
 
-// send returns when the update is written to the connection. So a client that doesn't read holds
-// one update, and a slow client skips to the newest.
+// send sends the update, and blocks until it is written to the connection. So a client that doesn't read ties up
+// only one update, and a slow client skips to the newest update.
 func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
 	data, err := u.encode()
 	if err != nil {
@@ -101,7 +101,7 @@ func (l *leader) update(id plan.JobID) update {
 	return update{sync.OnceValues(encode), l.ledger.State().Job(id).Phase.Over()}
 }
 
-// publishSoon publishes a job that has changed, at most once in watchEvery.
+// publishSoon schedules an update for a job that has changed. Updates are at least watchEvery apart.
 func (l *leader) publishSoon(j *job) {
 	w := &j.watchers
 	if len(w.streams) == 0 || w.scheduled {
@@ -129,7 +129,7 @@ func (l *leader) publish(j *job) {
 			next := u
 			select {
 			case unsent := <-stream:
-				if unsent.last { // a watch ends with the job, even if that is then removed or retried
+				if unsent.last { // keep the final update, even if the job is then removed or retried
 					next = unsent
 				}
 			default:

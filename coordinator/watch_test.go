@@ -14,8 +14,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// At the smallest --max-memory, a caller may have 32 ordinary calls: half of 16 MiB, at 256 KiB
-// each. A watch costs 48 KiB, but only if its client can't fill the window any more.
+// At the smallest --max-memory, a caller may have 32 ordinary calls: half of 16 MiB, at 256 KiB each. A watch
+// costs only 48 KiB, but only once its client has closed its side of the stream.
 func TestWatchersCountAgainstTheCallersMemory(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -30,8 +30,9 @@ func TestWatchersCountAgainstTheCallersMemory(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			inWorld(t, Config{MaxMemory: minMemory}, func(w *world) {
 				request := &pb.WatchJobRequest{Id: w.submit("").GetId()}
-				request.ProtoReflect().SetUnknown([]byte(strings.Repeat("\x78\x00", c.padding/2))) // field 15 is 0
-				for range 2 {                                                                      // ended calls give everything back
+				// The padding repeats the unknown field 15 with the value 0.
+				request.ProtoReflect().SetUnknown([]byte(strings.Repeat("\x78\x00", c.padding/2)))
+				for range 2 { // twice, to check that ended calls release all their memory
 					ctx, cancel := context.WithCancel(w.ctx)
 					if got := w.openWatchers(ctx, request, c.closes); got != c.want {
 						t.Errorf("%d calls are open, want %d", got, c.want)

@@ -6,7 +6,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
-// Input is the batch that a function created by [Batch] reads.
+// Input is one batch of records. A function created by [Batch] reads it.
 type Input[R any] struct{ input *function.Input[R] }
 
 // All returns the batch's records, in the order of the input. They can be read once. If reading
@@ -16,8 +16,8 @@ func (b *Input[R]) All() iter.Seq[R] { return b.input.All() }
 // File returns the file of the record that All yielded last. It is empty if the input is not a file.
 func (b *Input[R]) File() string { return b.input.File() }
 
-// Offset returns where that record starts in its file: in bytes, or in rows for Parquet and Arrow.
-// It is -1 if the offset is unknown.
+// Offset returns where the record that All yielded last starts in its file: in bytes, or in rows for Parquet and
+// Arrow. It is -1 if the offset is unknown.
 func (b *Input[R]) Offset() int64 { return b.input.Offset() }
 
 // Job returns the job's ID.

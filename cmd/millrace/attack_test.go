@@ -80,7 +80,8 @@ func TestBadClients(t *testing.T) {
 	}
 	heavy := spec(strings.Repeat("x", 30<<20), "same")
 	again(40, func() { _, _ = api.NewClient(large).Submit(ctx, heavy, "") })
-	// Requests that no client of ours sends: just under gRPC's limit, and with 128 MiB of empty entries.
+	// Send requests that our client would never send: one just under gRPC's size limit, and one whose empty
+	// entries take 128 MiB.
 	for _, r := range []*pb.SubmitJobRequest{{Key: strings.Repeat("x", 4<<20-100)}, {Uploads: slices.Repeat([]*pb.Upload{{}}, 1<<19)}} {
 		again(20, func() { _, _ = pb.NewJobServiceClient(large).SubmitJob(ctx, r) })
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// brokenSite is a pool of three ssh hosts. The first lacks the data in a subfolder of its root, and fails
-// the program of onGoodHost.
+// brokenSite is a pool of three ssh hosts. The first host is broken: it lacks the data in a subfolder of its root,
+// and commands that start with onGoodHost fail there.
 type brokenSite struct {
 	*cluster
 	hosts *sshhosts.Linked
@@ -53,7 +53,7 @@ func (s *brokenSite) prints(got outcome, stdout string) {
 	}
 }
 
-// make pools runs each job five times.
+// Under `make pools`, this test runs each job five times.
 func TestPoolSSHAsksASecondHost(t *testing.T) {
 	needSQL(t)
 	s := newBrokenSite(t)
@@ -99,7 +99,7 @@ func TestPoolSSHRetryGoesElsewhere(t *testing.T) {
 	}, "--idle-exit=1h")
 }
 
-// Only n1 lacks the shared disk. It has a folder of its own there, with the same names.
+// Only n1 lacks the shared disk. It has a local folder at the same path, with the same file names.
 func TestPoolSSHRefusesAHostWithoutTheDisk(t *testing.T) {
 	s := newBrokenSite(t)
 	const unmount = "mkdir -m 777 /srv/out && mount -t tmpfs -o mode=777 none /srv && mkdir -m 777 /srv/out"

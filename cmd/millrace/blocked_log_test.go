@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// A coordinator and a worker whose standard error nobody reads run a job, and stop when asked to.
+// A coordinator and a worker can run a job, and stop on request, even if their standard error is never read.
 func TestABlockedLogStopsNothing(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "x\n"})
 	c := w.newCluster(0)
@@ -17,7 +17,7 @@ func TestABlockedLogStopsNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer syscall.Close(pipe)
-	for err == nil { // fill it
+	for err == nil { // fill the pipe
 		_, err = syscall.Write(pipe, []byte{'\n'})
 	}
 	blocked := func(args ...string) *process {

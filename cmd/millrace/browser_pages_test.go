@@ -110,7 +110,8 @@ func (s *visit) runningJob() {
 	s.check("done")
 }
 
-// hostileJobs have script in their names, file names, errors, output, records and results.
+// hostileJobs checks jobs that have script injected into their names, file names, errors, output, records and
+// results.
 func (s *visit) hostileJobs() {
 	s.writeHostile()
 	failed, bad := s.c.begin(hostileJob("--max-bad", "0")...), s.c.begin(hostileJob("--max-bad", "1")...)
@@ -169,7 +170,7 @@ func (s *visit) lists() {
 }
 
 func (s *visit) attacks(id string) {
-	// This attacker has another port of the same host, and even knows both keys.
+	// This attacker's server runs on another port of the same host, and even knows both keys.
 	attacker := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if sent := r.Header.Get("Cookie") + r.Referer(); sent != "" && r.URL.Path != "/favicon.ico" {
 			s.Errorf("another port gets %s", sent)
@@ -186,7 +187,7 @@ func (s *visit) attacks(id string) {
 	s.open(strings.Replace(s.root, "127.0.0.1", "attacker.example", 1))
 	s.sees("body", "use the address")
 
-	// A browser that has only a copied address is asked for the link.
+	// A browser that has only the page's address, without the key, is told to open the printed link.
 	s.openJob(id)
 	s.eval("localStorage.clear()")
 	s.act("pause")
@@ -224,7 +225,7 @@ func (s *visit) workers() {
 	s.c.exits(s.c.members["node2"], 0)
 }
 
-// localRun follows `run --web` beyond the end of its job.
+// localRun checks the page of `run --web` during its job and after the job has ended.
 func (s *visit) localRun() {
 	s.fifo("gate")
 	p, link := s.c.runWithPage("--command", "cat {}", ":::", "gate")

@@ -26,7 +26,7 @@ type tab struct {
 	*world
 	ctx     context.Context
 	axe     string      // the source of axe-core
-	console chan string // errors, and marks
+	console chan string // console errors, and the markers of consoleErrors
 }
 
 // newBrowser starts Chromium, or skips the test.
@@ -83,7 +83,7 @@ func (b *tab) eval(expression string) string {
 	return value
 }
 
-// until waits until a page has loaded in which a condition holds.
+// until waits until a page has loaded and the JavaScript condition holds in it.
 func (b *tab) until(format string, args ...any) {
 	b.Helper()
 	condition, deadline := fmt.Sprintf(format, args...), time.Now().Add(patience)
@@ -129,8 +129,8 @@ func (b *tab) enter(link string) string {
 	return address
 }
 
-// act clicks an action's button, after its confirmation if it has one. A mouse could miss the button,
-// because the page moves.
+// act clicks an action's button, and confirms the action if necessary. It doesn't use the mouse, which could miss
+// the button because the page's layout shifts.
 func (b *tab) act(action string) {
 	b.Helper()
 	button := "button[data-action=" + action + "]"
@@ -158,9 +158,11 @@ var innerWords = regexp.MustCompile(`(?i).{0,40}(\b(positions?|sessions?|fences?
 // console. It stops the page's updates.
 func (b *tab) check(name string) {
 	b.Helper()
-	// axe-core needs a page that stands still, and a hidden page asks for no updates.
+	// axe-core needs a page that doesn't change. Pretend that the page is hidden, so that it stops polling for
+	// updates.
 	b.eval("Object.defineProperty(document, 'hidden', {value: true})")
-	b.eval("DOMParser.prototype.parseFromString = () => document") // an answer that is under way changes nothing
+	// Ignore any update that is already in flight.
+	b.eval("DOMParser.prototype.parseFromString = () => document")
 	if found := innerWords.FindString(b.eval("document.querySelector('main').textContent")); found != "" {
 		b.Errorf("%s has an inner word: %s", name, found)
 	}

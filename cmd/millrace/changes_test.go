@@ -30,8 +30,8 @@ type customers struct {
 	unsent []*kgo.Record
 }
 
-// change makes random changes to a few rows, so that one commit has several of each key. The first ones are no
-// deletes, as in a snapshot, so the field before is null in the sample.
+// change makes random changes to a few rows, so that one commit has several changes for each key. As in a
+// snapshot, the first changes include no deletes, so the field "before" is null in the sampled messages.
 func (c *customers) change(n int) {
 	for range n {
 		c.serial++
@@ -134,7 +134,7 @@ func TestChangeCaptureGuide(t *testing.T) {
 		}
 	}
 	id := slices.Min(slices.Collect(maps.Keys(source.rows)))
-	for range 2 { // no new message shows the columns, and then no recent one either
+	for range 2 { // only deletes: first no new message shows the columns, then no recent one
 		for range 200 {
 			source.delete(id)
 		}

@@ -16,8 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// readSales prints each country's number of rows, of different orders, and the sum of its amounts: first as
-// DuckDB reads them from a bucket, and then as Polars does. The arguments are the URL and the endpoint.
+// readSales is a script that prints, for each country, the number of rows, the number of distinct orders, and the
+// sum of the amounts. It reads them from a bucket, first with DuckDB and then with Polars. Its arguments are the
+// URL and the endpoint.
 const readSales = `
 import pathlib, sys, duckdb, duckdb_extension_httpfs, polars as pl
 url, endpoint = sys.argv[1:]
@@ -31,8 +32,8 @@ for row in rows:
     print(*row)
 `
 
-// The workers serve no folder, and the store is a bucket, too. The first worker that has staged a file dies
-// before it can report that.
+// The workers have no local data folder, and the store is a bucket too. The first worker that stages a file dies
+// before it can report the file.
 func TestBucketJoinWithoutASharedDisk(t *testing.T) {
 	needSQL(t)
 	const orders, customers, countries = 40_000, 1_000, 5
@@ -81,7 +82,8 @@ func TestBucketJoinWithoutASharedDisk(t *testing.T) {
 	}
 }
 
-// The worker's credentials and environment would reach everything, so only its roots protect the secrets.
+// The worker's credentials and environment give it access to everything, so only its data roots protect the
+// secrets.
 func TestBucketRootsConfineClients(t *testing.T) {
 	needSQL(t)
 	w, b := parallel(t, map[string]string{"local.csv": "k\n1\n"}), storetest.NewBucket(t, "s3")

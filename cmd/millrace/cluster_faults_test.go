@@ -223,7 +223,7 @@ func TestSleepingWorker(t *testing.T) {
 	c.signalWorker("w2", syscall.SIGSTOP)
 	defer c.signalWorker("w2", syscall.SIGCONT)
 	more := c.asks("more", 2)
-	c.has(more, "more", 2) // w1 has run it
+	c.has(more, "more", 2) // only w1 could have run this job
 }
 
 // A worker that fails every batch is paused, and the reason is shown. Other workers finish the job.

@@ -120,7 +120,7 @@ func TestSmallJobsNeedNotWait(t *testing.T) {
 		if strings.HasPrefix(q.line, "small") {
 			break
 		}
-		if i >= 25 { // far more than the worker has queued
+		if i >= 25 { // far more batches than the worker has queued
 			t.Fatalf("the small job waits behind the large one: %s\n%+v\n%+v\n%s", q.line, c.run("get", "--explain", small), c.job(small), c.logs())
 		}
 	}

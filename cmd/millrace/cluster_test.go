@@ -64,7 +64,8 @@ func (c *cluster) startCoordinator(listen, gossip string, flags ...string) *proc
 	return c.launch(millrace, append([]string{"coordinator"}, flags...)...)
 }
 
-// withDefaults puts pairs of a flag and its value before args, except the flags that args has.
+// withDefaults prepends default flags to args, except for flags that args already has. The argument pairs
+// alternates between a flag and its value.
 func withDefaults(args []string, pairs ...string) (all []string) {
 	for pair := range slices.Chunk(pairs, 2) {
 		if !slices.ContainsFunc(args, func(arg string) bool { return strings.HasPrefix(arg+"=", pair[0]+"=") }) {

@@ -16,7 +16,7 @@ import (
 // deepJSON overflows DuckDB's stack for one record among many.
 const deepJSON = "SELECT json_structure(repeat('[', 1000000 + k::INT) || repeat(']', 1000000 + k::INT)) FROM input WHERE k = 1"
 
-// nestedCase has 1 kB, and takes DuckDB's parser 2^30 steps.
+// nestedCase is a query of 1 kB that takes DuckDB's parser 2^30 steps.
 var nestedCase = "SELECT " + strings.Repeat("CASE ", 30) + "k" + strings.Repeat(" WHEN 1 THEN 1 WHEN 2 THEN 2 END", 30) + " FROM input"
 
 // keys is a CSV file with the numbers below n.
@@ -48,10 +48,11 @@ func (c *cluster) signalWorker(name string, signal syscall.Signal) {
 	c.signal(p.cmd, signal)
 }
 
-// Two queries that would kill workers fail their own jobs. A job beside them is not harmed.
+// Two queries that would kill workers fail only their own jobs. A concurrent job is not harmed.
 func TestNoQueryTakesAWorkerAway(t *testing.T) {
 	needSQL(t)
-	c := parallel(t, map[string]string{"k.csv": keys(200)}).newCluster(0, "--lease", "1m", "--heartbeat", "10s") // a slow machine loses no lease
+	// Use long leases, so that none expires on a slow machine.
+	c := parallel(t, map[string]string{"k.csv": keys(200)}).newCluster(0, "--lease", "1m", "--heartbeat", "10s")
 	names := []string{"w1", "w2", "w3", "w4"}
 	for _, name := range names {
 		c.start(name, "--slots", "2", "--max-memory", "4GiB")
@@ -66,7 +67,7 @@ func TestNoQueryTakesAWorkerAway(t *testing.T) {
 	}
 	for id, says := range map[string][]string{
 		deep:   {"crashed a worker 3 times", "the process of worker w", "SIGSEGV", "k.csv"},
-		nested: {"plan"}, // the limit of time or of memory, whichever comes first
+		nested: {"plan"}, // it hits the time limit or the memory limit, whichever comes first
 	} {
 		c.ends(id, "failed")
 		message := c.job(id).GetFailure().GetMessage()
@@ -97,8 +98,8 @@ func TestNestedCaseOnOneMachine(t *testing.T) {
 	}
 }
 
-// A restarted process has the worker's name and ports. Its batch runs again without a retry, and the
-// temporary files of the dead one are removed. A signal to the supervisor then drains it.
+// A restarted worker process keeps the worker's name and ports. Its batch runs again without using a retry, and
+// the dead process's temporary files are removed. A signal to the supervisor then drains the worker.
 func TestWorkerOutlivesItsProcess(t *testing.T) {
 	c, g := asking(t, 1)
 	w1, id := c.members["w1"], c.asks("line", 2)

@@ -62,7 +62,8 @@ func TestFullOutputFolder(t *testing.T) {
 
 func TestFullTemporaryFolder(t *testing.T) {
 	for name, args := range map[string][]string{
-		"results": {"--keep", "0", "--max-memory", "64MiB", "--shell", "--command", muchText}, // outputs get an eighth of it
+		// Outputs get an eighth of --max-memory.
+		"results": {"--keep", "0", "--max-memory", "64MiB", "--shell", "--command", muchText},
 		"a sort":  {"--max-memory", "64MiB", "--sql", "SELECT r, hash(r) AS h FROM input, range(4000000) t(r) ORDER BY h"},
 		"stdin":   {"--command", "wc -c"},
 	} {
@@ -128,7 +129,7 @@ func TestFullStore(t *testing.T) {
 	c.eventually("there is room again", func() bool { return c.submit(append([]string{"-q"}, much...)...).status == 0 })
 }
 
-// A disk is filled while a job runs. The job names it, waits, and ends when there is room again.
+// A disk fills up while a job runs. The job names the disk, waits, and finishes when there is room again.
 func TestAJobWaitsForRoom(t *testing.T) {
 	for name, test := range map[string]struct {
 		disk string
@@ -165,7 +166,7 @@ func TestAJobWaitsForRoom(t *testing.T) {
 				t.Fatal("the file can't be shortened", err)
 			}
 			w.write("go", "")
-			if name == "log" { // the log fails only when it gets an entry
+			if name == "log" { // the log fails only when an entry is written
 				c.start("w2")
 			}
 			c.waitForLog(job, test.says)

@@ -51,7 +51,8 @@ func (s *streamCluster) status(name string) *pb.Job {
 	return job
 }
 
-// holder waits until a live worker, other than except, holds a stream's lease of a kind.
+// holder waits until a live worker holds a stream's lease of the given kind, and returns that worker. It ignores
+// the worker named except.
 func (s *streamCluster) holder(name string, kind pb.LeaseKind, except string) (worker string) {
 	s.await(fmt.Sprintf("%s has a lease of kind %s", name, kind), func() bool {
 		leases, _ := rpc.Running(s.Context(), s.leader, s.jobs[name])
@@ -96,7 +97,7 @@ func (s *streamCluster) freeze(worker string, meanwhile func()) {
 	meanwhile()
 }
 
-// freezeKeeper wakes a keeper when it has a successor.
+// freezeKeeper suspends a stream's keeper, and resumes it once another worker has taken over.
 func (s *streamCluster) freezeKeeper(name string) {
 	old := s.keeper(name)
 	s.freeze(old, func() {
@@ -105,7 +106,7 @@ func (s *streamCluster) freezeKeeper(name string) {
 	})
 }
 
-// freezeLeader wakes the leader when its successor relays.
+// freezeLeader suspends the leader, and resumes it once the new leader relays records to executors.
 func (s *streamCluster) freezeLeader() {
 	old := s.coordinator
 	s.signal(old.cmd, syscall.SIGSTOP)

@@ -35,7 +35,7 @@ const (
 	recordEvery     = 15 * time.Millisecond
 	workerSlots     = 3
 	partitions      = 3   // record n is in partition n % partitions, and its event time is second n
-	mostBehind      = 400 // the producer waits at this backlog, so that a slow machine catches up soon
+	mostBehind      = 400 // the producer pauses at this backlog, so that a slow machine can catch up
 )
 
 // streamCluster is a cluster whose streams run a slow function over numbered records.
@@ -51,7 +51,7 @@ type streamCluster struct {
 	copies          []int // the numbers read from the topic "copy"
 }
 
-// Each record reaches each sink once and in its partition's order, and each window is whole, whatever fails.
+// Whatever fails, each record reaches each sink once and in its partition's order, and each window is complete.
 func TestStreamsOnManyWorkers(t *testing.T) {
 	needSQL(t)
 	if !longtest.Full() || pythonFolders() == "" {
@@ -176,7 +176,7 @@ func (s *streamCluster) await(what string, is func() bool) {
 	})
 }
 
-// awaitExecutors waits until each stream has been seen with executors on other workers than its keeper's.
+// awaitExecutors waits until each stream has had an executor on a different worker than its keeper.
 func (s *streamCluster) awaitExecutors() {
 	s.Helper()
 	for name := range s.jobs {
@@ -184,7 +184,7 @@ func (s *streamCluster) awaitExecutors() {
 	}
 }
 
-// awaitNewResults waits until more records are copied than have been sent so far.
+// awaitNewResults waits until the copy includes a record that was sent after this call began.
 func (s *streamCluster) awaitNewResults() {
 	s.Helper()
 	sent := s.sent.Load()
@@ -239,7 +239,7 @@ func (s *streamCluster) query(sql string) []int {
 	return numbers
 }
 
-// hasAll waits until a sink has all records. It fails at the first one that is out of place.
+// hasAll waits until a sink has all records. It fails at the first record that is out of order.
 func (s *streamCluster) hasAll(sink string, read func() []int) {
 	s.await(sink+" has all records", func() bool {
 		var seen [partitions]int

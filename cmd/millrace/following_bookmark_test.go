@@ -52,7 +52,7 @@ func (s *streamRuns) add() {
 	s.shell(fmt.Sprintf("echo %d >> '%s'/in/a.csv", s.records, s.project))
 }
 
-// catchesUp waits for the last number, and then wants each number once.
+// catchesUp waits until the last number is in the output, and then checks that each number appears once.
 func (s *streamRuns) catchesUp() {
 	s.Helper()
 	var got, want []string
@@ -68,7 +68,7 @@ func (s *streamRuns) catchesUp() {
 	}
 }
 
-// once adds a record, and runs the stream until that has a result.
+// once adds a record, and runs the stream until the record's result appears.
 func (s *streamRuns) once(stop syscall.Signal, query string, flags ...string) {
 	s.Helper()
 	s.add()
@@ -90,7 +90,7 @@ func (s *streamRuns) stop(p *process, with syscall.Signal) {
 	s.eventually("the stream has stopped", p.exited)
 }
 
-// A count also writes each number once, if its state lasts.
+// Both queries write each number once. The count does so only if its state survives the restarts.
 func TestAStreamContinues(t *testing.T) {
 	for _, query := range []string{copyNumbers, "SELECT count(*) AS n FROM input"} {
 		t.Run(query, func(t *testing.T) {
@@ -131,7 +131,7 @@ func TestAStreamIsRefusedUntilItsAdviceIsFollowed(t *testing.T) {
 	s.shell("rm -r state")
 	refused(changed, note.BookmarkLost, "--overwrite")
 
-	// A backup from the time of a job has that job's marker.
+	// Simulate an output that is restored from an old backup, which has an earlier job's marker.
 	s.shell("mv p/out/_progress-* .")
 	refused(changed, note.StreamDiffers, "--overwrite")
 	s.shell("rm -r p/out")

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// advisedTypes returns the values of --types that a text advises, joined for one flag.
+// advisedTypes returns the --types values that a text recommends, joined into one flag value.
 func advisedTypes(text string) string {
 	var types []string
 	for _, found := range regexp.MustCompile(`--types '([^']*)'`).FindAllStringSubmatch(text, -1) {
@@ -20,7 +20,8 @@ func advisedTypes(text string) string {
 	return strings.Join(types, ", ")
 }
 
-// Each unknown field that a query would have read is told, and the advised types give the result of a job that ends.
+// The stream reports each unknown field that a query would have read. With the recommended types, it gives the
+// same result as an ordinary job.
 func TestAStreamAdvisesTypesForUnknownFields(t *testing.T) {
 	needSQL(t)
 	const first = `{"id":1,"u":{"a":1},"l":[{"x":1}]}` + "\n"
@@ -49,7 +50,7 @@ func TestAStreamAdvisesTypesForUnknownFields(t *testing.T) {
 	}
 }
 
-// waitForLines waits until a file has some lines, and fails if it has more.
+// waitForLines waits until a file has the wanted number of lines, and fails if it has more.
 func (c *cluster) waitForLines(name string, want int) {
 	c.Helper()
 	var text []byte
@@ -62,8 +63,8 @@ func (c *cluster) waitForLines(name string, want int) {
 	}
 }
 
-// A quiet stream tells each kind of loss while it runs. A later run neither erases nor doubles a dead letter, although
-// it reads the records again that came after the bookmark's checkpoint.
+// A quiet stream reports each kind of lost data while it runs. A later run rereads the records after the
+// bookmark's checkpoint, but neither erases nor duplicates a dead letter.
 func TestAStreamTellsItsLosses(t *testing.T) {
 	s := newStreamRuns(t)
 	s.write("in.json", `{"ts":"2026-01-01 00:00:00","n":1,"u":{"a":1}}`+"\n"+`{"ts":"2026-01-01 01:00:00","n":2,"u":{"a":1}}`+"\n")
@@ -131,7 +132,7 @@ func TestRetryContinuesALocalStream(t *testing.T) {
 	s.fails(s.run("retry"), "repeat its command")
 }
 
-// A failed stream outlasts a job that has ended later, and tells its losses in `get` and in its log.
+// A failed stream is kept longer than a job that ended after it. It reports its lost data in `get` and in its log.
 func TestRetryContinuesAStreamOnACluster(t *testing.T) {
 	s := newStreamRuns(t)
 	s.cluster = s.newCluster(1, "--keep-for", "1s")
@@ -184,7 +185,8 @@ func TestAQuietStreamShowsWhyItWaits(t *testing.T) {
 	s.stop(p, syscall.SIGINT)
 }
 
-// Ctrl-C comes while the record 3 has failed, and waits behind a slow call. It is not set aside, so it needs a result.
+// Ctrl-C arrives after record 3 has failed, while it waits behind a slow call. The record is not set aside yet, so
+// the next run must produce its result.
 func TestAnUnorderedStreamRepeatsARecordThatHasFailedEarly(t *testing.T) {
 	s := newStreamRuns(t)
 	s.write("down", "")

@@ -132,7 +132,7 @@ func (g *gate) opens() {
 	g.mu.Lock()
 	g.open = true
 	g.mu.Unlock()
-	go func() { // answers the earlier requests
+	go func() { // answer the requests that are already waiting
 		for {
 			select {
 			case q := <-g.asked:

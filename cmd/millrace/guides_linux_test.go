@@ -17,7 +17,7 @@ import (
 
 const guides = "../../docs/guides/"
 
-// serverGuides need a cluster manager or a broker, and have tests of their own.
+// serverGuides are the guides that need a cluster manager or a broker. They have their own tests.
 var serverGuides = []string{"ssh.md", "slurm.md", "kafka.md", "postgres.md"}
 
 // guideStep is a command of a guide, with the machine in its prompt and its output.
@@ -62,7 +62,8 @@ func withoutNoise(output string) string {
 	return output
 }
 
-// showsError reports whether the guide shows an error message, and neither a summary nor the note of a retry or key.
+// showsError reports whether the guide's output has an error message, but no job summary and no note about a retry
+// or a key.
 func (s guideStep) showsError() bool {
 	succeeds := regexp.MustCompile(`\ndone in |continuing job |so nothing runs`)
 	return regexp.MustCompile(`^(millrace|\S+:\d+:\d+): `).MatchString(s.output) && !succeeds.MatchString(s.output)
@@ -129,7 +130,7 @@ func TestGuidesAsWritten(t *testing.T) {
 			needToolsOf(t, steps)
 			w.copyTracked("examples", "proto", "scripts/cluster")
 			w.env = []string{"MILLRACE=" + millrace, "PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH")}
-			for i, s := range steps { // the folder is no Go module
+			for i, s := range steps { // the test's folder is not a Go module, so run go in the repository
 				steps[i].command = strings.Replace(s.command, "go run ", fmt.Sprintf("go -C %q run ", root), 1)
 			}
 			w.followGuide(steps)

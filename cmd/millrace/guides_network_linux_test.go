@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// networkGuides are the guides whose prompts name machines. A guide continues the one before it in its list.
+// networkGuides are the guides whose prompts name machines. Each guide continues from the previous guide in its
+// list.
 var networkGuides = [][]string{{"shared-cluster.md"}, {"standby.md", "upgrade.md"}}
 
 // onMachine begins a script. It mounts the machine's own disk at /srv and, on coordinators,

@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// makeRows writes 480,000 rows into 16 files, and sumRows gives a checksum that depends on an order.
+	// makeRows writes 480,000 rows into 16 files, and sumRows computes a checksum that depends on the rows' order.
 	makeRows = "SELECT range AS id, md5(range::VARCHAR) AS v FROM range(480000)"
 	sumRows  = "SELECT count(*), sum(hash(id, v, place)) FROM (SELECT *, row_number() OVER (%s) AS place FROM input)"
 	sortRows = "FROM input ORDER BY v"

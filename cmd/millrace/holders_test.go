@@ -36,8 +36,8 @@ func sortedPart(file int) (lines []string) {
 	return lines
 }
 
-// heldSort is a sort on three workers with TLS, whose store is private. Its input is on a web server, which
-// keeps back the last file while the test does harm.
+// heldSort is a sort on three workers, with TLS and a private store. Its input is on a web server, which withholds
+// the last file while the test injects a fault.
 type heldSort struct {
 	*cluster
 	id     string
@@ -74,7 +74,7 @@ func startHeldSort(t *testing.T, workerFlags map[string][]string, flags ...strin
 func (s *heldSort) serve(w http.ResponseWriter, r *http.Request) {
 	var file int
 	fmt.Sscanf(r.URL.Path, "/%d.csv", &file)
-	if file == sortedFiles-1 && len(s.held("*")) > 0 { // the planner has read it by then
+	if file == sortedFiles-1 && len(s.held("*")) > 0 { // once there are outputs, planning is over
 		select {
 		case <-s.goOn:
 		case <-r.Context().Done():
@@ -165,7 +165,7 @@ func TestHoldersSurvive(t *testing.T) {
 			s.eventually("its outputs are in the store", func() bool { return len(s.held(s.holder)) == 0 })
 		}},
 		"new leader": {false, func(s *heldSort) {
-			s.signalAll(syscall.SIGSTOP) // until the new leader's store is hidden
+			s.signalAll(syscall.SIGSTOP) // pause the workers until the new leader's store is hidden
 			s.coordinator.kill()
 			s.coordinator = s.startCoordinator(s.server(), s.gossip())
 			s.hideStore()

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// runUntilKilled runs the program, which starts only when arm has got its process ID. It reports whether the
-// process was killed.
+// runUntilKilled runs the program, and reports whether it was killed. It calls arm with the process ID before the
+// program starts.
 func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) bool {
 	w.Helper()
 	cmd := w.command(args...)
@@ -36,8 +36,8 @@ func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) 
 	return err != nil
 }
 
-// killAtRequest kills a run before its nth change to a bucket, of those whose description has a text. Changes
-// reach the server one at a time, and none does after the kill.
+// killAtRequest kills a run just before its nth change to a bucket, counting only requests whose description
+// contains text. Changes reach the server one at a time, and no change reaches it after the kill.
 func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n int) bool {
 	var turn sync.Mutex
 	proxy := storetest.NewProxy(w.T, b.Server.Endpoint())
@@ -47,7 +47,8 @@ func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n
 				return storetest.Fault{}
 			}
 			turn.Lock()
-			defer func() { context.AfterFunc(r.HTTP.Context(), turn.Unlock) }() // the turn ends with the request
+			// Hold the lock until the request has ended.
+			defer func() { context.AfterFunc(r.HTTP.Context(), turn.Unlock) }()
 			if strings.Contains(r.String(), text) {
 				if n--; n == 0 {
 					_ = unix.Kill(pid, unix.SIGKILL)
@@ -95,7 +96,8 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 		text string
 		n    int
 	}
-	// check kills one run, which is the first unless it overwrites. It reports whether the run got that far.
+	// check kills one run at the given step, and reports whether the run reached that step. It kills the first
+	// run, unless the flags overwrite the output.
 	check := func(t *testing.T, toBucket bool, at step, flags ...string) (killed bool) {
 		t.Run(fmt.Sprint(at, flags), func(t *testing.T) {
 			w, b, out := place(t, nil), server.NewBucket(t), "out/"
@@ -108,7 +110,7 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 			}
 			b.Put("in/1.csv", threeRecords(1))
 			killed = w.killAtRequest(b, slices.Concat(args, flags), at.text, at.n)
-			if at.text == "/state-" { // no copy is under way
+			if at.text == "/state-" { // at this step, no copy is in progress
 				for _, key := range b.Keys("out/k=") {
 					w.write(key, b.Get(key))
 					b.Remove(key)
@@ -189,7 +191,7 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 		w.holds("out", "")
 	}
 
-	// Output that is deleted during its commit is made again.
+	// Output that is deleted during its commit is produced again.
 	killAt("out/k=0")
 	staging, _ := filepath.Glob(w.path("out/_millrace*"))
 	if len(staging) == 0 || os.RemoveAll(staging[0]) != nil {
@@ -215,7 +217,7 @@ func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
 		b.Hook(func(r storetest.Request) storetest.Fault {
 			if storetest.Is(storetest.Write)(r) && strings.Contains(r.String(), delayed) && !overtaken.Swap(true) {
 				for _, lease := range b.Keys("state/runs/index/locks/") {
-					if !strings.Contains(lease, "-1.") { // the bookmark's, and not the record's
+					if !strings.Contains(lease, "-1.") { // remove the bookmark's lock, but not the run record's lock
 						b.Remove(lease)
 					}
 				}

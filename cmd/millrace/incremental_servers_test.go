@@ -57,7 +57,7 @@ func TestExampleBackupToABucket(t *testing.T) {
 	w.fails(script("restore", b.URL("ada"), "again", "--retries", "0"), "noise.bin.gz")
 }
 
-// The object keeps its size, and usually its time in seconds.
+// The new version of the object has the same size, and usually the same modification time to the second.
 func TestStoredRunsNoticeANewVersionInABucket(t *testing.T) {
 	w, b := parallel(t, nil), storetest.NewBucket(t, "gs")
 	w.env = b.Env()
@@ -99,7 +99,7 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 	w.write("in/1.csv", "x\n10\n")
 	run("", 0, "2 3 10", "--overwrite")
 
-	// A retry adds a missing key, but brings no older row back.
+	// A retry adds a row for a missing key, but doesn't restore an older version of a row.
 	for _, later := range []struct {
 		key    string
 		status int

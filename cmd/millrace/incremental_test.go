@@ -18,7 +18,7 @@ func incrementally(args ...string) []string {
 	return append([]string{"run", "--incremental", "--store", "state"}, args...)
 }
 
-// printingNew is incrementally for a result on standard output.
+// printingNew is like incrementally, but for a job that prints its result to standard output.
 func printingNew(args ...string) []string { return incrementally(append(args, "--key", "k")...) }
 
 // tree returns the contents of all files below a folder, by their relative paths. It leaves out markers of bookmarks.
@@ -81,7 +81,7 @@ func TestIncrementalRunsSurviveLinksMovesAndALostStore(t *testing.T) {
 
 func TestIncrementalRuns(t *testing.T) {
 	w := parallel(t, nil)
-	run := func(command string, more ...string) outcome { // the input holds the output and the store
+	run := func(command string, more ...string) outcome { // the input folder contains the output and the store
 		return w.run(incrementally(append(more, "--command", command, ".", "-o", "out/")...)...)
 	}
 	w.done(run("cat {}"), "", "nothing new")
@@ -157,7 +157,7 @@ func TestIncrementalOutputNames(t *testing.T) {
 	}
 }
 
-// The joined table is larger than the new files. These lack fields, and have only whole numbers.
+// The joined table is larger than the new files. The new files lack some fields, and contain only whole numbers.
 func TestIncrementalQueryKeepsItsColumns(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{

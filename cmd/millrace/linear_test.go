@@ -172,8 +172,8 @@ func (v *caller) visit(ctx context.Context) {
 	}
 }
 
-// ask sends a request to one coordinator. If that one doesn't answer or is a standby, the next request
-// goes to the other.
+// ask sends a request to one coordinator. If that coordinator doesn't answer or is a standby, the next request
+// goes to the other coordinator.
 func (v *caller) ask(ctx context.Context, r request) (a answer, standsBy bool) {
 	ctx, cancel := context.WithTimeout(ctx, answerWithin)
 	defer cancel()
@@ -196,14 +196,15 @@ func (v *caller) ask(ctx context.Context, r request) (a answer, standsBy bool) {
 func (v *caller) turn() { v.where[0], v.where[1] = v.where[1], v.where[0] }
 
 func (v *caller) call(ctx context.Context, at pb.JobServiceClient, r request) (*pb.Job, error) {
-	wait := grpc.WaitForReady(true) // a killed coordinator is restarted
+	wait := grpc.WaitForReady(true) // wait, because a killed coordinator is restarted
 	switch r.do {
 	case "submit":
 		spec := &pb.JobSpec{
 			Source: &pb.Source{Records: []string{"a"}},
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Function{Function: "same"}}},
 		}
-		// A lasting key would also retry a cancelled job, which is a second operation.
+		// Use a temporary key. A permanent key would also retry a cancelled job, which would be a second
+		// operation.
 		response, err := at.SubmitJob(ctx, &pb.SubmitJobRequest{Spec: spec, Key: r.key, TemporaryKey: true}, wait)
 		return response.GetJob(), err
 	case "get":

@@ -20,7 +20,8 @@ func (s *linkSite) share(name string, content []byte) {
 	}
 }
 
-// hashRows returns a CSV file with the numbers below n and their hashes. The form has their two verbs.
+// hashRows returns a CSV file with the numbers below n and their hashes. The function form returns a row's format
+// string, with one verb for the number and one for the hash.
 func hashRows(n int, form func(id int) string) []byte {
 	text := []byte("id,v\n")
 	for id := range n {

@@ -10,14 +10,15 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// linkSite is head and the ssh hosts n1, n2 and so on, whose links have a limited rate.
+// linkSite consists of the machine "head" and the ssh hosts n1, n2 and so on. Their links have a limited rate.
 type linkSite struct {
 	*cluster
 	hosts *sshhosts.Linked
 	nodes []string
 }
 
-// newLinkSite starts the machines, for the tests of make pools. The rate is one of tc, such as "20mbit", or "none".
+// newLinkSite starts the machines, for the tests that `make pools` runs. The rate is in the syntax of tc, such as
+// "20mbit", or is "none".
 func newLinkSite(t *testing.T, nodes int, rate string) *linkSite {
 	if os.Getenv("POOL_TESTS") != "full" {
 		t.Skip("SKIPPED: make pools runs this test")

@@ -15,7 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// company is a test's view of a broker with ACLs. The user has the least rights to copy the topic USER-in to USER-out.
+// company is a test's view of a broker with ACLs. Its user has only the rights needed to copy the topic USER-in to
+// USER-out.
 type company struct {
 	*world
 	*testservers.Secured
@@ -96,7 +97,7 @@ func (c *company) fill(text string) string {
 		"<endpoint>", endpoint.Host, "<ca>", c.CA, "<cert>", c.certificate, "<password>", testservers.Password).Replace(text)
 }
 
-// with runs the program with some MILLRACE_ variables.
+// with runs the program with the given MILLRACE_ environment variables.
 func (c *company) with(variables string, args ...string) outcome {
 	c.Helper()
 	for i := range args {
@@ -113,7 +114,8 @@ func (c *company) with(variables string, args ...string) outcome {
 	return got
 }
 
-// logins has the variables of each login, its URL without the end of the topic, and a worker's rules.
+// logins has, for each way to log in, the environment variables, the URL with a placeholder for the topic's
+// suffix, and a worker's rules.
 var logins = []struct{ variables, url, rules string }{
 	{"KAFKA_CA=<ca> KAFKA_CERT=<cert>", "kafka://<certificates>/USER-%s", "<certificates>?ca=<ca>&cert=<cert>"},
 	{"KAFKA_CA=<ca> KAFKA_PASSWORD=<password>", "kafka://USER@<logins>/USER-%s?security.protocol=SASL_SSL&sasl.mechanism=SCRAM-SHA-512", "<logins>=SECRET?ca=<ca>"},
@@ -148,7 +150,8 @@ func wrongLogins(c *company) {
 	c.fails(c.with("KAFKA_CA=<ca> KAFKA_PASSWORD=x", "run", "--follow", "FROM input", "a.json", "-o", "kafka://"+scram), "refuses the user")
 }
 
-// Each documented right is needed, and is named when it is missing. Describe shows the topic, so the job gets further.
+// Each documented right is needed, and the error names it when it is missing. The user gets Describe in its place,
+// which makes the topic visible, so that the job gets far enough to need the right.
 func missingRights(c *company) {
 	in, out, rights := fmt.Sprintf(logins[0].url, "in"), fmt.Sprintf(logins[0].url, "out"), c.leastRights()
 	for i, right := range rights {
@@ -170,7 +173,8 @@ func loginsAlone(c *company) {
 	}
 }
 
-// Streams copy a topic with each login, and report to a group. The last one outlasts its tokens.
+// Streams copy a topic with each kind of login, and report to a consumer group. The last stream outlives its
+// tokens.
 func loginsOnWorkers(c *company) {
 	c.addUser(c.user, "Read Group lag")
 	c.env = append(c.env, "SECRET="+testservers.Password)

@@ -39,9 +39,10 @@ func TestMain(m *testing.M) {
 	if !longtest.Enabled() { // internal/cli has the quick tests of the command line
 		tellTerminal(skipNotice)
 		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
-		// go test hides that line unless it has -v, but shows this one as "[no tests to run]".
+		// go test hides the line above unless it is run with -v, but it shows the next line as "[no tests to
+		// run]".
 		fmt.Println("testing: warning: no tests to run")
-		// After m.Run, go test would cache this result, and reuse it with LONG_TESTS=1.
+		// Don't call m.Run: go test would then cache this result, and reuse it with LONG_TESTS=1.
 		return
 	}
 	os.Exit(buildAndRun(m))
@@ -81,7 +82,7 @@ func build(dir string) error {
 	millrace = filepath.Join(dir, "millrace")
 	functions, wordcount, gradient = filepath.Join(dir, "functions"), filepath.Join(dir, "wordcount"), filepath.Join(dir, "gradient")
 	args := []string{"build", "-o", dir}
-	if !strings.Contains(os.Getenv("GOFLAGS"), "-ldflags") { // these may name a faster linker
+	if !strings.Contains(os.Getenv("GOFLAGS"), "-ldflags") { // keep the user's flags, which may select a faster linker
 		args = append(args, "-ldflags=-s -w")
 	}
 	cmd := exec.Command("go", append(args, ".", "./testdata/functions", "../../examples/wordcount", "../../examples/gradient")...)

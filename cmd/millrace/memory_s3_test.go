@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// memoryS3 serves the bucket s3://lake for reading. Unlike an emulator, it is filled in no time.
+// memoryS3 serves the bucket s3://lake for reading. Unlike an emulator, it can be filled instantly.
 type memoryS3 struct {
 	url string
 
@@ -23,9 +23,11 @@ type memoryS3 struct {
 	keys    []string       // sorted; nil after a change
 	asked   map[string]int // the requests for each key; "" for listings
 	sent    int            // bytes of objects
-	// lookups has the listings and HEAD requests. Each counts once, because a slow run repeats them for its fingerprint.
+	// lookups is the set of listings and HEAD requests. Repeats count once, because a slow run repeats these
+	// requests for its fingerprint.
 	lookups map[string]bool
-	// before sees each request for an object. A status other than 0 becomes the answer.
+	// before is called for each request for an object. If it returns a nonzero status, that status is the
+	// response.
 	before func(key string, r *http.Request) (status int)
 }
 

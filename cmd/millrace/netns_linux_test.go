@@ -74,8 +74,8 @@ func TestCutOffWorker(t *testing.T) {
 			s.eventually("what w1 holds is taken back", func() bool { return s.holds("w1") == 0 })
 			t.Logf("taken back after %v", time.Since(began))
 			held["w2"].pass()
-			<-time.After(netLease - time.Since(began)) // the cut outlasts the lease, however soon it was detected
-			if w&from != 0 {                           // it could not say that it was done
+			<-time.After(netLease - time.Since(began)) // make the outage outlast the lease, however soon it was detected
+			if w&from != 0 {                           // w1 could not report its outcome
 				s.again(held["w1"].line, "w2")
 			}
 			s.net.spoil("w1", w, fault{})
@@ -106,7 +106,8 @@ func (s *spread) again(line, worker string) {
 	}
 }
 
-// comesBack blocks all other workers until the given worker asks for a line of the job.
+// comesBack waits until the given worker asks for a line that starts with lines. It blocks all other workers
+// meanwhile.
 func (s *spread) comesBack(worker, lines string) {
 	s.cluster.Helper()
 	for {

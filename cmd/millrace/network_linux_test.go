@@ -36,7 +36,7 @@ type network struct {
 type host struct {
 	name     string
 	tun      *os.File
-	from, to fault       // of its cable
+	from, to fault       // the faults of its link, in each direction
 	arrive   chan packet // packets for this host
 }
 
@@ -57,7 +57,7 @@ type way int
 
 const (
 	from way = 1 << iota // the packets that the host sends
-	to                   // what is sent to it
+	to                   // the packets that are sent to the host
 )
 
 // The addresses. Most hosts share one subnet, and a host behind a router has its own.

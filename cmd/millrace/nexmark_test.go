@@ -41,7 +41,7 @@ func TestNexmark(t *testing.T) { compareStreamQueries(t, "testdata/nexmark.sql")
 
 func TestWaysToWriteWindows(t *testing.T) { compareStreamQueries(t, "testdata/windows.sql") }
 
-// compareStreamQueries runs the queries of a file as streams and as jobs that end.
+// compareStreamQueries runs each query of a file as a stream and as an ordinary job, and compares the results.
 func compareStreamQueries(t *testing.T, path string) {
 	needSQL(t)
 	script, err := os.ReadFile(path)
@@ -57,7 +57,7 @@ func compareStreamQueries(t *testing.T, path string) {
 			query, plain, _ := strings.Cut(parts[i+1], "-- plain\n")
 			run := func(query string, flags ...string) outcome {
 				input := []string{"events.csv"}
-				if isStream := slices.Contains(flags, "--follow"); isStream && rule == "files" { // a dry run writes none
+				if isStream := slices.Contains(flags, "--follow"); isStream && rule == "files" { // a dry run writes no files
 					input = []string{"--format=csv", "-"}
 				} else if isStream {
 					input = append(input, "--dry-run")
@@ -96,7 +96,8 @@ func compareStreamQueries(t *testing.T, path string) {
 	}
 }
 
-// latestRows returns the sorted lines of CSV. With keys, it keeps the last for each value of the first columns.
+// latestRows returns the sorted lines of a CSV text. If keys is positive, the first keys columns form a key, and
+// only the last row for each key is kept.
 func latestRows(text string, keys int) []string {
 	if keys == 0 {
 		return slices.Sorted(strings.Lines(text))

@@ -210,7 +210,8 @@ func TestObjectsThatAFolderLeavesOut(t *testing.T) {
 			t.Errorf("%d requests to a %s file that is left out", requests, ext)
 		}
 	}
-	// The condition only seems to be about folders, or the query needs a column of the other objects.
+	// No object may be skipped here. In the first query, the condition only appears to be about folders. The
+	// second query needs a column from the other objects.
 	w.done(w.answerOf("SELECT count(*) AS n FROM input WHERE country = 'DE'", "s3://lake/own"), "n\n3\n")
 	w.done(w.answerOf("SELECT DE, US FROM input WHERE country = 'DE'", "s3://lake/other"), "DE,US\n1,\n")
 }
@@ -262,7 +263,7 @@ func TestObjectThatFailsDuringAJob(t *testing.T) {
 		w.fails(w.run(slices.Concat([]string{"run", "-q", "--max-bad", "100000"}, job)...), "s3://lake/a.", "denied")
 	}
 	s3.intercept(func(key string, r *http.Request) int {
-		if r.Method == http.MethodGet { // planning has its look, and the batch meets the change
+		if r.Method == http.MethodGet { // change the object after planning, when the batch reads it
 			s3.put(key, table+"y\n")
 		}
 		return 0
@@ -279,7 +280,7 @@ func TestObjectsThatAJoinLeavesOut(t *testing.T) {
 	if requests, _ := s3.counts("day=1"); requests > 0 {
 		t.Errorf("%d requests to a file that is left out", requests)
 	}
-	// Without the first day, its key would seem to have no partner.
+	// If the first day's file were skipped, its key would seem to have no match in the join.
 	w.done(w.answerOf("FROM input LEFT JOIN 's3://lake/t' t USING (k) WHERE t.day IS DISTINCT FROM 1", "s3://lake/a.csv"), "k,day\n2,2\n")
 }
 

@@ -27,7 +27,7 @@ func withKeys(t *testing.T) *world {
 	return w
 }
 
-// writeToken writes a token for workers to the file token.
+// writeToken writes a token for workers to the file "token".
 func (w *world) writeToken(gossip string, servers ...string) {
 	w.Helper()
 	token, err := identity.NewToken(identity.AuthorityIn(w.path("pki")), identity.TokenSpec{
@@ -40,7 +40,7 @@ func (w *world) writeToken(gossip string, servers ...string) {
 	w.write("token", token)
 }
 
-// startInPool starts a pool's worker with the file token.
+// startInPool starts a pool's worker with the token in the file "token".
 func (c *cluster) startInPool(program, name string, flags ...string) *process {
 	c.Helper()
 	args := []string{"worker", "--name", name, "--token", "token", "--label", "pool=p", "--slots", "1", "--data-root", c.dir, "--temp-dir", c.path("temp-" + name)}

@@ -78,8 +78,8 @@ func (s *schema) is(sql, want string) {
 	}
 }
 
-// tripwire returns the address of a proxy. Once clients have sent the texts in this order, it withholds the
-// server's answer to the last, calls trip, and cuts that connection.
+// tripwire starts a proxy, and returns its address. Once clients have sent the texts in the given order, the proxy
+// withholds the server's answer to the last text, calls trip, and closes that connection.
 func (s *schema) tripwire(trip func(), texts ...string) string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -160,7 +160,8 @@ func tableModes(s *schema) {
 	s.is("TABLE keyed ORDER BY k", "a|4 b|2")
 }
 
-// Each value is written in DuckDB's SQL, and compared with PostgreSQL's reading of the same literal.
+// Each value is written as a literal in DuckDB's SQL, and is compared with the value that PostgreSQL parses from
+// the same literal.
 func tableTypes(s *schema) {
 	values := [][3]string{
 		{"true", "BOOLEAN", "boolean"}, {"-128", "TINYINT", "smallint"}, {"-9223372036854775808", "BIGINT", "bigint"},
@@ -270,8 +271,8 @@ func tableOnCluster(s *schema) {
 	}
 }
 
-// refusesRewrite runs a job that sets a record aside, and writes one row with x in the column k. Its retry would have
-// to replace that row.
+// refusesRewrite checks that a retry is refused if it would have to replace a row. The job sets a record aside,
+// and writes one row with x in the column k.
 func (w *world) refusesRewrite(sink, reason string) {
 	w.Helper()
 	w.write("xy.txt", "x\ny\n")

@@ -120,7 +120,8 @@ func TestOutputFolders(t *testing.T) {
 func TestOverwritingWaitsForSuccess(t *testing.T) {
 	w := parallel(t, map[string]string{"in/a.txt": "a\n", "in/b.txt": "b\n", "out/old.csv": "old\n", "out/_SUCCESS": ""})
 	w.fails(w.run("run", "--retries", "0", "--overwrite", "--output", "out", "--command", "grep a", "in"), "exited with status 1", "b.txt")
-	isStaging := func(name string) bool { return strings.HasPrefix(name, "_millrace-") } // it stays for a retry if a.txt was done first
+	// The staging folder is kept for a retry if a.txt finished first.
+	isStaging := func(name string) bool { return strings.HasPrefix(name, "_millrace-") }
 	if got := strings.Join(slices.DeleteFunc(w.list("out"), isStaging), " "); got != "_SUCCESS old.csv" {
 		t.Errorf("out holds %s", got)
 	}

@@ -123,7 +123,8 @@ func TestBadRecordsOfFunctions(t *testing.T) {
 			}
 			return w.run(append([]string{"run", "--function", "double", "--output-format", "csv", file}, more...)...)
 		}
-		w.fails(run("--batch", "1/1"), "a bad record in "+w.path(file), place, "--max-bad") // an earlier batch might be printed
+		// Use a single batch, or an earlier batch might print its output.
+		w.fails(run("--batch", "1/1"), "a bad record in "+w.path(file), place, "--max-bad")
 		w.want(run("--max-bad", "1"), 1, "k,v\nx,2\nz,6\n", "1 bad record was set aside", place)
 	}
 }

@@ -102,7 +102,8 @@ func (w *registryWorld) orders(topic string) (send func(version, from, to int)) 
 	}
 }
 
-// protobufAsText returns a registry that has the text of the Protobuf files, as Confluent's makes of their descriptors.
+// protobufAsText returns a registry that serves Protobuf schemas as text, as Confluent's registry does after
+// converting their descriptors.
 func (w *registryWorld) protobufAsText() *srfake.Registry {
 	registry := srfake.NewRegistry()
 	for _, names := range [][2]string{{"place.proto", "place.proto"}, {"protobuf-value", "order.proto"}} {

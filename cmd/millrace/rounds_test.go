@@ -11,7 +11,8 @@ import (
 
 var pageRankRounds = flag.Int("pagerank-rounds", 6, "the rounds of TestPageRankSurvivesKills")
 
-// A page's age is the sum of its ranks in all rounds. Ranks converge, and so would hide a lost or doubled round.
+// The job also computes each page's age: the sum of its ranks over all rounds. The ranks alone converge, and so
+// would hide a lost or repeated round.
 const pageRankJob = `
 source: {files: [links.csv]}
 batch: {partitions: 2}
@@ -26,7 +27,8 @@ stages:
         - sql: SELECT page, 0.15 + 0.85 * vote AS rank, age + ranks.rank AS age FROM ranks JOIN votes USING (page)
   - sql: FROM ranks`
 
-// pageRankCheck counts the right rows of the job's result. A recursive query runs in DuckDB as it is written.
+// pageRankCheck counts the correct rows in the job's result. It computes the expected rows with a recursive query,
+// which DuckDB runs unchanged.
 const pageRankCheck = `
 WITH RECURSIVE links AS (SELECT page, target, 1 / count(*) OVER (PARTITION BY page) AS share FROM 'links.csv'),
 ranks AS (

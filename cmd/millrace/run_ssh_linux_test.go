@@ -49,7 +49,8 @@ func withStandIns(t *testing.T, files map[string]string) *world {
 	return w
 }
 
-// writeScript writes a program. A fork of another test must not inherit the open file, or it couldn't run.
+// writeScript writes an executable script. It keeps other tests' forks from inheriting the open file, which would
+// make the script fail to start.
 func (w *world) writeScript(name, text string) {
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
@@ -106,7 +107,8 @@ func TestRunSSHIsLikePlainRun(t *testing.T) {
 	}
 }
 
-// Each run waits for the other, so each host has one. The second host logs in only after the first has begun.
+// The two runs wait for each other, so each host must get one run. The second host logs in only after the first
+// has begun.
 func TestRunSSHCallsAnImportedCoroutineInOneProcess(t *testing.T) {
 	needTool(t, "python3", "Python")
 	w := withStandIns(t, map[string]string{
@@ -202,7 +204,7 @@ func TestRunSSHGuideAsWritten(t *testing.T) {
 	w.followGuide(readGuide(t, guides+"ssh.md"))
 }
 
-// Host a fails every run at once. Host b logs in only after that has begun.
+// Host a fails every run at once. Host b logs in only after the first failures.
 func TestRunSSHAsksASecondHost(t *testing.T) {
 	t.Parallel()
 	const values = 30
@@ -229,7 +231,7 @@ func TestRunSSHAsksASecondHost(t *testing.T) {
 	}
 }
 
-// Host a has no room for the input. Host b logs in only after the user has heard of that.
+// Host a has no room for the input. Host b logs in only after the user has been told about the full disk.
 func TestRunSSHNamesAFullHost(t *testing.T) {
 	w := withStandIns(t, map[string]string{"in": strings.Repeat("x", 2<<20), "../hosts/b/login": `cat "$HOSTS/go"`, "../hosts/a/login": `
 		export XDG_CONFIG_HOME=$HOSTS/a

@@ -64,7 +64,7 @@ func (o *outputTopic) poll() {
 	fetches.EachRecord(func(r *kgo.Record) { o.messages = append(o.messages, string(r.Key)+string(r.Value)) })
 }
 
-// got checks all messages since the last call. A message of its own shows where they end.
+// got checks all messages since the last call. It produces a sentinel message to find their end.
 func (o *outputTopic) got(want ...string) {
 	o.Helper()
 	if err := o.client.ProduceSync(o.Context(), &kgo.Record{Topic: o.name, Value: []byte("end")}).FirstErr(); err != nil {
@@ -94,7 +94,7 @@ func topicSteps(o *outputTopic) {
 	o.got(`1234567.0{"k":1234567.0}`, `{"k":"x"}`)
 }
 
-// orders writes a Parquet file for some transactions, and returns its messages.
+// orders writes a Parquet file that is large enough for several transactions, and returns the expected messages.
 func (o *outputTopic) orders(n int) (messages []string) {
 	o.done(o.run("run", "-q", fmt.Sprintf("FROM range(%d) t(id)", n), "-o", "orders.parquet"), "")
 	for id := range n {
@@ -145,8 +145,8 @@ func topicInterrupt(o *outputTopic) {
 	o.got(want...)
 }
 
-// The sends of a job and of its retry both stop halfway, at a message that is too large. Neither result may
-// be computed again, although the records that were set aside would succeed by then.
+// Sending stops halfway, at a message that is too large, both for a job and for its retry. Neither result may be
+// recomputed, even though the records that were set aside would succeed by then.
 func topicRetries(o *outputTopic) {
 	file := func(name string, large int) []string {
 		lines := append(slices.Repeat([]string{name}, 30_000), strings.Repeat(name, large))
@@ -206,7 +206,8 @@ func TestJobsCallWebhooks(t *testing.T) {
 	}
 }
 
-// Each run of a stream is killed at its first total. The next one adds to that total, and doesn't repeat it.
+// Each run of a stream is killed when it emits its first total. The next run adds to that total, and doesn't emit
+// it again.
 func topicStream(o *outputTopic) {
 	c, rows := &cluster{world: o.world}, "n\n"
 	var want []string

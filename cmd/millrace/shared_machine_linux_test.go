@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// sharedMachine is the head of the ssh hosts, where another user attacks the owner.
+// sharedMachine is the head node of the ssh hosts, on which another user attacks the user who owns the jobs.
 type sharedMachine struct {
 	*cluster
 	hosts *sshhosts.Hosts
@@ -91,7 +91,7 @@ func (m sharedMachine) hostSendsPickle() {
 	if err := os.MkdirAll(packages, 0o755); err != nil {
 		m.Fatal(err)
 	}
-	if out, err := exec.Command("cp", "-rL", "../../python/src/millrace", string(cloudpickle), packages).CombinedOutput(); err != nil { // the package has links
+	if out, err := exec.Command("cp", "-rL", "../../python/src/millrace", string(cloudpickle), packages).CombinedOutput(); err != nil { // -L, because the package contains symbolic links
 		m.Fatalf("%v: %s", err, out)
 	}
 	site := strings.TrimSpace(m.finish(m.owner("python3 -m site --user-site")).stdout)
@@ -138,7 +138,8 @@ func (m sharedMachine) fileNameIsCode() {
 	m.done(m.finish(m.owner("find . -name RAN")), "")
 }
 
-// swapFolder replaces a folder with a link while the owner's process is busy with the folder before it.
+// swapFolder is a script that replaces a folder with a symbolic link, while the owner's process is still busy with
+// the preceding folder.
 const swapFolder = `umask 0; cd /home/shared; mkdir millrace-worker-0 millrace-worker-1
 (cd millrace-worker-0; touch lock $(seq 3000)); echo ready
 while [ -e millrace-worker-0/1 ]; do :; done
@@ -149,7 +150,7 @@ func (m sharedMachine) folderBecomesLink() {
 	m.done(m.finish(m.owner("mkdir -m 700 cluster; touch cluster/lock cluster/keys")), "")
 	m.serve(m.other(swapFolder))
 
-	// The job lasts until the folder of one of the owner's dead workers is removed, which comes last.
+	// The job runs until the folder of a dead worker of the owner is removed. That folder is cleaned up last.
 	m.done(m.finish(m.owner(`export TMPDIR=/home/shared; dead=$TMPDIR/millrace-worker-2; mkdir -m 700 $dead; touch $dead/lock
 millrace run --timeout 5m --retries 0 --shell --command 'while [ -e {} ]; do :; done' ::: $dead`)), "")
 	m.done(m.finish(m.owner("cat cluster/keys /home/shared/millrace-worker-0/1")), "")

@@ -11,10 +11,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The slow jobs here never end. Their cause grows until it is named, so the machine's load can only
-// delay the answer.
+// The slow jobs in these tests never end. The cause of their slowness grows until it is reported, so a loaded
+// machine can only delay the report.
 
-// isSlow repeats a step of a job until its first reason is of a kind, and top shows the words.
+// isSlow calls step repeatedly, until the job's first reason for being slow has the given kind and `top` shows the
+// words.
 func (c *cluster) isSlow(id string, step func(), kind, words string) {
 	c.Helper()
 	var reasons []*pb.SlowReason
@@ -83,7 +84,7 @@ func TestSlowBecauseOfTheRate(t *testing.T) {
 	c.isSlow(c.asks("line", 1000, "--rate=1/s", "-j2"), func() {}, "rate", "the rate of 1/s")
 }
 
-// Each job takes longer than the least cost of a reason.
+// Each job runs long enough that a reason could be reported.
 func TestHealthyJobsHaveNoReason(t *testing.T) {
 	files := map[string]string{}
 	for i := range 6 {

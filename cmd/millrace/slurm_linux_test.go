@@ -39,7 +39,8 @@ func newSlurm(t *testing.T) *slurmSite {
 		t.Fatal(err)
 	}
 	s := &slurmSite{cluster: &cluster{world: parallel(t, nil), members: map[string]*process{}}}
-	// The kernel ends the daemons a moment after the script. Without TMPDIR they don't count as left behind.
+	// The kernel kills the daemons a moment after the script ends. Unset TMPDIR, so that they don't count as
+	// leaked processes.
 	host := s.spawn("env", "-u", "TMPDIR", script, s.path("../slurm"), "sh", "-c", "echo Slurm is up >&2; exec sleep 3600")
 	s.waitForLog(host, "Slurm is up")
 	s.enter = []string{fmt.Sprint("--target=", host.cmd.Process.Pid), "--net", "--uts", "--mount", "env", "-C", s.dir}
@@ -51,7 +52,7 @@ func newSlurm(t *testing.T) *slurmSite {
 	return s
 }
 
-// fullSlurm is like newSlurm, for the tests of make pools.
+// fullSlurm is like newSlurm, for the tests that `make pools` runs.
 func fullSlurm(t *testing.T) *slurmSite {
 	if os.Getenv("POOL_TESTS") != "full" {
 		t.Skip("SKIPPED: make pools runs it")
@@ -271,7 +272,7 @@ func TestPoolSlurmCancelledWorkers(t *testing.T) {
 	}
 }
 
-// Slurm would place each worker on n1, which has room for two.
+// Unless the pool avoids n1, Slurm places every worker there, because n1 has room for two.
 func TestPoolSlurmAvoidsABrokenNode(t *testing.T) {
 	s := fullSlurm(t)
 	s.up(upForSteps + "--allow-env SLURMD_NODENAME -- --exclude=n2")

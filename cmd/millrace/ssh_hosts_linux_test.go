@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// sshSite is three machines with a real sshd, on whose head a user runs the program.
+// sshSite consists of three machines with a real sshd. A user runs the program on the machine "head".
 type sshSite struct {
 	*cluster
 	hosts *sshhosts.Hosts
@@ -24,7 +24,7 @@ type sshSite struct {
 
 var sshNodes = []string{"node1", "node2"}
 
-// holdScript notes its argument in data/began, waits for data/go, and prints the argument and its machine. It
+// holdScript appends its argument to data/began, waits for data/go, and prints the argument and its machine. It
 // survives SIGTERM if data/stubborn exists.
 const holdScript = `#!/bin/sh
 cd /home/try/data
@@ -46,7 +46,7 @@ func newSSHSite(t *testing.T) *sshSite {
 	return s
 }
 
-// fullSSHSite is like newSSHSite, for the tests of make pools.
+// fullSSHSite is like newSSHSite, for the tests that `make pools` runs.
 func fullSSHSite(t *testing.T) *sshSite {
 	if os.Getenv("POOL_TESTS") != "full" {
 		t.Skip("SKIPPED: make pools runs this test")
@@ -231,7 +231,8 @@ func (s *sshSite) hasNoSecret(place, text string) {
 	}
 }
 
-// filesHaveNoSecret checks all new files of a node, and those of head that others can read.
+// filesHaveNoSecret checks that no new file on a node contains a secret. On head, it checks only the files that
+// other users can read.
 func (s *sshSite) filesHaveNoSecret(host string) {
 	for _, folder := range []string{s.hosts.Home(host), s.hosts.Temp(host)} {
 		filepath.Walk(folder, func(path string, info fs.FileInfo, err error) error {

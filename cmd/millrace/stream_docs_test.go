@@ -23,8 +23,8 @@ import (
 // documentedQuery is a query in the docs about streams.
 type documentedQuery struct {
 	sql  string
-	late string // the value of a --late on its line
-	ends bool   // the docs run it as a job that ends
+	late string // the value of --late on the query's line, if any
+	ends bool   // the docs run it as an ordinary job, not as a stream
 }
 
 var (
@@ -35,7 +35,8 @@ var (
 	lateFlag   = regexp.MustCompile(`--late (\w+)`)
 )
 
-// documentedQueries returns the queries of a page. It fails if the page has one in a place that it doesn't know.
+// documentedQueries returns the queries of a page. It fails if the page has a query in a form that queryPlaces
+// doesn't match.
 func documentedQueries(t *testing.T, page string) (queries []documentedQuery) {
 	data, err := os.ReadFile(filepath.Join("../../docs", page))
 	if err != nil {
@@ -59,10 +60,12 @@ func documentedQueries(t *testing.T, page string) (queries []documentedQuery) {
 	return queries
 }
 
-// lastYear is the year of the last event, which closes all other windows. Its own stay open in a stream.
+// lastYear is the year of the last event, which closes all earlier windows. In a stream, that event's own windows
+// stay open.
 const lastYear = "2021-"
 
-// produceEvents fills the topic events with records that have all columns of the docs. Some come twice.
+// produceEvents fills the topic "events" with records that have all the columns used in the docs. Some records are
+// duplicated.
 func produceEvents(t *testing.T, broker string) (first string) {
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic("events"))
 	if err != nil {
@@ -94,7 +97,7 @@ func produceEvents(t *testing.T, broker string) (first string) {
 	return string(messages[0].Value) + "\n"
 }
 
-// Each query in the docs about streams gives the rows of a job that ends, both alone and on a cluster.
+// Each query in the docs about streams gives the same rows as an ordinary job, both locally and on a cluster.
 func TestDocumentedStreamQueries(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -119,7 +122,7 @@ func TestDocumentedStreamQueries(t *testing.T) {
 
 func (c *cluster) checkDocumented(name string, q documentedQuery, broker string) {
 	job := func(folder string, follows bool) string {
-		sql, _ := json.Marshal(q.sql) // a string has no error
+		sql, _ := json.Marshal(q.sql) // encoding a string can't fail
 		follow, every := "", ""
 		if follows {
 			if follow, every = "follow: {}", ", every: 1s"; q.late != "" {

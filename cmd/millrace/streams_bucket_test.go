@@ -31,8 +31,8 @@ for rows in duckdb.sql(f"FROM '{folder}/**/*.parquet'").pl(), pl.from_arrow(pq.r
     print(len(rows), rows["id"].n_unique(), rows["key"].n_unique())
 `
 
-// One worker dies when it has staged a file, and the next when it has placed one of an epoch's files. Then the
-// coordinator dies during a commit.
+// One worker dies after it has staged a file. The next worker dies after it has moved one of an epoch's files into
+// place. Then the coordinator dies during a commit.
 func TestKafkaToParquetInABucket(t *testing.T) {
 	needSQL(t)
 	w, b := parallel(t, nil), storetest.NewBucket(t, "s3")

@@ -194,7 +194,8 @@ func TestBucketFails(t *testing.T) {
 	}
 	waiting := p.longJob("line")
 	held := p.gate.next()
-	p.run("list") // answers when the plan is in the log; without that, the standby would start the job from its beginning
+	// This call returns once the plan is in the log. Otherwise the standby would start the job from the beginning.
+	p.run("list")
 	if err := server.Kill(); err != nil {
 		t.Fatal(err)
 	}

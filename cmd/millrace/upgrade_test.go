@@ -11,9 +11,9 @@ import (
 	"testing"
 )
 
-// TestUpgrade replaces a cluster while a job runs: first the coordinator, by a standby, then each
-// worker. The old cluster runs this version, unless scripts/upgrade names a release's program in
-// MILLRACE_BEFORE.
+// TestUpgrade replaces a cluster while a job runs. First a standby replaces the coordinator, and then each worker
+// is replaced. The old cluster runs this version, unless scripts/upgrade sets MILLRACE_BEFORE to a released
+// program.
 func TestUpgrade(t *testing.T) {
 	w := parallel(t, nil)
 	before := cmp.Or(os.Getenv("MILLRACE_BEFORE"), w.program)

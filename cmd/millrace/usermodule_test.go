@@ -12,9 +12,9 @@ import (
 	"testing"
 )
 
-// buildUserModule copies testdata/usermodule out of the repository, makes it a module that requires
-// Millrace, and builds its programs. It returns their folder. The compiler lets such a module import
-// no internal package. The build is offline: all dependencies are in the module cache.
+// buildUserModule copies testdata/usermodule out of the repository, makes it a module that requires Millrace, and
+// builds its programs. It returns their folder. The compiler doesn't let such a module import internal packages.
+// The build is offline: all dependencies are in the module cache.
 func buildUserModule(t *testing.T) string {
 	t.Helper()
 	repository, errAbs := filepath.Abs("../..")

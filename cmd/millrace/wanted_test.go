@@ -16,7 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// slowReducers is a mapper of 10 s, and 20 keys of 10 s each.
+// slowReducers is a job with a mapper that takes 10 s, and 20 keys whose reducers take 10 s each.
 const slowReducers = `
 source: {files: [in]}
 batch: {partitions: 10}
@@ -26,8 +26,8 @@ stages:
     exchange: sort
 `
 
-// TestPoolWorkersWanted runs jobs on pools of real processes, from no workers to none. It only logs the times.
-// The ledger's tests check them, in virtual time.
+// TestPoolWorkersWanted runs jobs on pools of real processes, which start and end with no workers. It only logs
+// the times. The ledger's tests check the times, on a virtual clock.
 func TestPoolWorkersWanted(t *testing.T) {
 	if os.Getenv("POOL_TESTS") != "full" {
 		t.Skip("SKIPPED: runs in make pools")
@@ -74,7 +74,7 @@ func (c *cluster) upWithProcesses(most int) {
 	c.eventually("the pool is listed", func() bool { return strings.Contains(c.run("workers").stdout, "POOL") })
 }
 
-// followPool waits until a job has ended and all workers have left. It checks the most workers wanted.
+// followPool waits until a job has ended and all workers have left. It checks the peak number of wanted workers.
 func (c *cluster) followPool(id string, want int) {
 	began, lives := time.Now(), map[string]time.Duration{}
 	var most int
@@ -104,7 +104,7 @@ func (c *cluster) followPool(id string, want int) {
 		c.Errorf("up to %d workers were wanted, want %d and no repeated record: %v\n%s", most, want, stats, c.logs())
 	}
 	for _, life := range lives {
-		paid += life + time.Second/2 // it left between two polls
+		paid += life + time.Second/2 // on average, a worker left halfway between two polls
 	}
 	c.Logf("%d workers wanted after %.1f s; done after %.1f s; %.1f %% of the workers' time unused",
 		most, mostAfter.Seconds(), stats.Elapsed.AsDuration().Seconds(), 100-100*stats.SlotTime.Useful.AsDuration().Seconds()/paid.Seconds())

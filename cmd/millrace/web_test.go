@@ -22,7 +22,8 @@ const (
 
 func (w *world) writeHostile() { w.write("hostile/"+hostileFile+".txt", hostile+"\n"+hostile+" bad\n") }
 
-// hostileJob returns the arguments of a job that prints script and a secret, and fails for its second record.
+// hostileJob returns the arguments of a job that prints an HTML script and a secret, and fails on its second
+// record.
 func hostileJob(flags ...string) []string {
 	return append(flags, "--name", hostile, "--env", "WORD="+envSecret, "--retries", "0", "--each-line", "--shell",
 		"--command", `echo said {} $WORD >&2; case {} in *bad) exit 3; esac; echo {}`, "hostile")
@@ -120,7 +121,8 @@ func TestReportsHideInheritedKeys(t *testing.T) {
 
 	needPython(t, "os")
 	c := w.newCluster(1)
-	w.env = slices.DeleteFunc(w.env, func(entry string) bool { return entry == key }) // the client doesn't know it
+	// Remove the key, so that the client doesn't know it.
+	w.env = slices.DeleteFunc(w.env, func(entry string) bool { return entry == key })
 	for _, job := range [][]string{{"--shell", "--command", "echo wrong $OPENAI_API_KEY >&2; false"}, {"--python", "f.py:f"}} {
 		id := c.begin(append(job, "--retries", "0", "in.txt")...)
 		c.ends(id, "failed")

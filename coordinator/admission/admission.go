@@ -25,14 +25,14 @@ import (
 const (
 	// callBytes is charged for an open call: its client may fill the stream's window.
 	callBytes = 256 << 10
-	// watchBytes is charged for a WatchJob call once its client can send no more. It covers the
+	// watchBytes is charged for a WatchJob call once the client has closed its side of the stream. It covers the
 	// headers, the request and two goroutines.
 	watchBytes = 48 << 10
 	// minMessageBytes is the memory for large answers that a caller always gets.
 	minMessageBytes = 4 << 20
 )
 
-// NoMemory starts the error for a budget that --max-memory limits.
+// NoMemory is the start of the error message for a budget that --max-memory limits.
 const NoMemory = "the coordinator has no memory left for this (--max-memory)"
 
 // Gate admits calls.
@@ -43,9 +43,9 @@ type Gate struct {
 	messages *Budget // bytes of large submissions and answers
 }
 
-// New returns a gate. Open calls and large messages may each use memory bytes, and requests that are
-// being read half as much. Permits and large messages have a minimum for each caller on top of that,
-// so that a few callers can't lock out the others.
+// New returns a gate. The argument memory is the budget for open calls, and also the budget for large messages, in
+// bytes. Requests that are being read get half as much. In addition, each caller is guaranteed a minimum of
+// permits and of memory for large messages, so that a few callers can't lock out the others.
 func New(log *slog.Logger, memory int64) *Gate {
 	g := &Gate{
 		log:      log,
@@ -57,8 +57,8 @@ func New(log *slog.Logger, memory int64) *Gate {
 	return g
 }
 
-// Options returns the options for a server that Guard gets. They make it check each call before it
-// reads the request.
+// Options returns the options for the server that is passed to Guard. They make the server check each call before
+// it reads the request.
 func (g *Gate) Options() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(raw.Codec()),
@@ -111,7 +111,7 @@ type callKey struct{}
 // are compressed.
 type observer struct{}
 
-// connection has a context that ends with the connection. Calls find it under connKey.
+// connection holds a context that ends with the connection. A call's context holds it under connKey.
 type connection struct {
 	ctx context.Context
 	end context.CancelFunc

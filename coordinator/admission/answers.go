@@ -20,8 +20,8 @@ type outbound struct {
 
 type outboundKey struct{}
 
-// Reserve reserves memory for a call's answer before that is built. Call it at most once in a call.
-// After maxWait it returns an *api.Error with code Full.
+// Reserve reserves memory for a call's answer before the answer is built. Use it at most once per call. If no
+// memory is free after maxWait, it returns an *api.Error with code Full.
 func Reserve(ctx context.Context, bytes int) error {
 	out, ok := ctx.Value(outboundKey{}).(*outbound)
 	if !ok {

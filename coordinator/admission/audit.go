@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
-// changing are the methods that change the state of a cluster. They are audited.
+// changing is the set of methods that change the state of a cluster. They are audited.
 var changing = map[string]bool{
 	pb.JobService_SubmitJob_FullMethodName:          true,
 	pb.JobService_SubmitLargeJob_FullMethodName:     true,
@@ -35,7 +35,7 @@ var changing = map[string]bool{
 	pb.IdentityService_CreateToken_FullMethodName:   true,
 }
 
-// ReadOnly reports whether the context is that of a call that leaves the cluster's state as it is.
+// ReadOnly reports whether ctx belongs to a call that doesn't change the cluster's state.
 func ReadOnly(ctx context.Context) bool {
 	method, isCall := grpc.Method(ctx)
 	return isCall && !changing[method]

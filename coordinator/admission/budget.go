@@ -34,10 +34,11 @@ type Budget struct {
 type waiter struct {
 	caller string
 	n      int64
-	ready  chan struct{} // closed when it has its amount
+	ready  chan struct{} // closed when the amount is granted
 }
 
-// NewBudget returns a budget. Shortage starts the error message when it is used up.
+// NewBudget returns a budget of the given size. When the budget is used up, its error message starts with
+// shortage.
 func NewBudget(size int64, shortage string) *Budget {
 	return &Budget{size: size, shortage: shortage, taken: make(map[string]int64)}
 }
@@ -55,7 +56,7 @@ func (b *Budget) Take(ctx context.Context, caller string, n int64) error {
 	return b.wait(ctx, caller, n, maxWait)
 }
 
-// wait is Take with another time limit.
+// wait is like Take, but with the given time limit.
 func (b *Budget) wait(ctx context.Context, caller string, n int64, limit time.Duration) error {
 	a, err := b.ask(caller, b.capped(n))
 	if a == nil {

@@ -34,7 +34,7 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	}
 	size, caller := first.GetSizeBytes(), Caller(stream.Context())
 	switch {
-	case size <= 0 || len(first.GetData()) > 0: // data would keep its permit while the call waits for memory
+	case size <= 0 || len(first.GetData()) > 0: // a first piece with data would hold a permit while waiting for memory
 		return rpc.Errorf(api.Invalid, "the first message of SubmitLargeJob must have size_bytes, and no data")
 	case size > protocol.MaxMessageBytes:
 		return rpc.Errorf(api.Invalid, "the job has %d bytes, and at most %d are allowed: %s", size, protocol.MaxMessageBytes, shrinkAdvice)
@@ -57,7 +57,7 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	if err != nil {
 		return err
 	}
-	if lists > memory { // many short entries; the call can't wait, because its data is already here
+	if lists > memory { // many short entries; don't wait, because the data is already in memory
 		if !g.messages.grow(caller, memory, memory+lists) {
 			return g.messages.Full()
 		}

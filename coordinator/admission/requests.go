@@ -19,21 +19,22 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// gRPC tells the size of a request only after it has read it. So a call reads only while it has a
-// permit, which stands for the largest request. The call holds the permit while it waits for its
-// client, so each request must arrive in time.
+// gRPC reveals the size of a request only after reading it. So a call may read only while it holds a permit, which
+// reserves memory for the largest possible request. The call also holds the permit while it waits for its client,
+// so each request must arrive within a time limit.
 const (
-	// permitBytes is the memory of a permit, and the most that gRPC reads of any request. gRPC
-	// refuses more in its own words, so this leaves room above maxRequest for a better error.
+	// permitBytes is the memory that a permit reserves, and gRPC's size limit for a request. It is larger than
+	// maxRequest so that most oversized requests get our error message and not gRPC's.
 	permitBytes = 4 << 20
 	// minPermits is how many permits an account always gets.
 	minPermits = 2
 	// maxRequest limits a request, in bytes: a piece of data and its fields.
 	maxRequest = protocol.MaxPieceBytes + 1<<10
-	// maxRequestLists limits the memory for a request's decoded lists. They fit into the permit
-	// beside two copies of the request.
+	// maxRequestLists limits the memory for a request's decoded lists. The lists and two copies of the request
+	// must fit into permitBytes.
 	maxRequestLists = 2 << 20
-	// smallMessage is the most memory that a request or an answer takes under the call's own charge.
+	// smallMessage is the size up to which a request or an answer is covered by the call's own charge, and needs
+	// no extra memory.
 	smallMessage = 64 << 10
 	// maxWatchRequest is the largest request for which a call is charged watchBytes.
 	maxWatchRequest = 1 << 10
@@ -50,7 +51,7 @@ type account struct {
 }
 
 // requestArrival is the time limit for one request of most calls.
-const requestArrival = arrivalGrace + time.Second // for maxRequest at minBytesPerSecond
+const requestArrival = arrivalGrace + time.Second // enough for maxRequest at minBytesPerSecond
 
 // The accounts.
 var (
@@ -74,12 +75,12 @@ func accountFor(method string) account {
 type reader struct {
 	*call
 	permits *Budget
-	holder  string          // the account and the caller, as permits knows them
-	arrival time.Duration   // the account's
-	ctx     context.Context // the call's
+	holder  string          // the key in the permits budget: account and caller
+	arrival time.Duration   // the account's time limit for one request
+	ctx     context.Context // the call's context
 	handled context.Context // ends when the handler returns, which may be long after a cancellation
-	// keep cancels the return of the kept permit, and reports whether it was in time. It is nil
-	// without such a permit.
+	// keep cancels the scheduled release of the permit that was kept from the last read. It returns false if the
+	// permit was already released. It is nil if no permit was kept.
 	keep func() bool
 }
 
@@ -91,10 +92,10 @@ func (g *Gate) newReader(ctx context.Context, method string) (r *reader, done fu
 	return r, done
 }
 
-// read decodes the call's next request into m. Receive is gRPC's function for that. Don't call read
-// again after an error.
+// read decodes the call's next request into m, using gRPC's receive function. Don't call read again after an
+// error.
 func (r *reader) read(receive func(any) error, m any) error {
-	if r.compressed { // a few bytes could take long to expand, and answers would be compressed too
+	if r.compressed { // refused: decompression can be slow, and answers would be compressed too
 		return rpc.Errorf(api.Invalid, "the coordinator doesn't accept compressed requests: turn off gRPC's compression")
 	}
 	if err := r.takePermit(); err != nil {
@@ -139,8 +140,8 @@ func receiveWithin(limit time.Duration, receive func() (raw.Message, error)) (ra
 	}
 }
 
-// takePermit waits for a permit. It returns a kept one first, so that a caller's uploads take
-// turns. The wait outlasts a call that has a permit and gets no request.
+// takePermit waits for a permit. It first releases the permit kept from the last read, so that a caller's uploads
+// take turns. It waits longer than an idle call can hold a permit.
 func (r *reader) takePermit() error {
 	if r.keep != nil && r.keep() {
 		r.givePermit()
@@ -170,8 +171,8 @@ func decodeRequest(data raw.Message, m any) (int64, error) {
 	return int64(len(data)) + lists, decode(data, m.(proto.Message))
 }
 
-// countLists returns the memory that the lists of a request take once it is decoded. It returns an
-// error that ends with advice if they take more than limit.
+// countLists returns the memory that a request's lists will take once decoded. If that exceeds limit, it returns
+// an error whose message ends with advice.
 func countLists(data []byte, request proto.Message, limit int64, advice string) (int64, error) {
 	lists, err := protolist.Bytes(data, request.ProtoReflect().Descriptor())
 	switch {

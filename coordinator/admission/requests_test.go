@@ -25,8 +25,8 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// guarded is a server behind a gate. It accepts every submission, and holds one whose key is
-// "hold" until its call ends.
+// guarded is a server behind a gate. It accepts every submission. A submission with the key "hold" blocks until
+// its call ends.
 type guarded struct {
 	pb.UnimplementedJobServiceServer
 	t      *testing.T
@@ -84,7 +84,7 @@ func (l from) Accept() (net.Conn, error) {
 
 func (c connFrom) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, c.host)} }
 
-// dial returns a connection of the caller with a number.
+// dial returns a connection from the caller with the given host number.
 func (g *guarded) dial(host byte) *grpc.ClientConn {
 	listener := bufconn.Listen(1 << 20)
 	go g.server.Serve(from{listener, host}) //nolint:errcheck // it ends with the test
@@ -97,7 +97,7 @@ func (g *guarded) dial(host byte) *grpc.ClientConn {
 	return conn
 }
 
-// taken returns how much of a budget is taken, once all calls wait.
+// taken waits until all calls are blocked, and returns how much of a budget is taken.
 func taken(b *Budget) int64 {
 	synctest.Wait()
 	b.mu.Lock()
@@ -144,7 +144,7 @@ func TestRefusedRequestsSayWhatToDo(t *testing.T) {
 	})
 }
 
-// Callers take all the permits that they can get. A new caller is served all the same.
+// Callers take all the permits that they can get. A new caller is still served.
 func TestPermitsLimitEachCaller(t *testing.T) {
 	large := &pb.SubmitJobRequest{Key: "hold", Spec: &pb.JobSpec{Name: strings.Repeat("x", smallMessage)}}
 	for name, call := range map[string]func(context.Context, *grpc.ClientConn){
@@ -158,7 +158,7 @@ func TestPermitsLimitEachCaller(t *testing.T) {
 		const permits = 16
 		inGuarded(t, 2*permits*permitBytes, func(t *testing.T, g *guarded) {
 			ctx, cancel := context.WithCancel(t.Context())
-			for host, want := range []int64{8, 12, 14, 16, 18} { // half of the rest, and at least minPermits
+			for host, want := range []int64{8, 12, 14, 16, 18} { // each caller gets half of what is left, and at least minPermits
 				conn := g.dial(byte(host))
 				for range permits {
 					go call(ctx, conn)
@@ -219,7 +219,8 @@ func TestIdleStreamsDoNotBlockTheCaller(t *testing.T) {
 	}
 }
 
-// An ordinary submission takes memory for its size, and not for the longest lists of that size.
+// An ordinary submission is charged for its actual size, not for the largest lists that a request of that size
+// could contain.
 func TestOrdinarySubmissionsShareTheMemory(t *testing.T) {
 	spec := &pb.JobSpec{Source: &pb.Source{Files: slices.Repeat([]string{strings.Repeat("x", 60)}, 10_000)}}
 	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {

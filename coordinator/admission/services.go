@@ -30,7 +30,7 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 	}
 	guarded.Streams = make([]grpc.StreamDesc, len(desc.Streams))
 	for i, stream := range desc.Streams {
-		if name := fullName(desc, stream.StreamName); !trusted(name) { // a session would hold a permit for good
+		if name := fullName(desc, stream.StreamName); !trusted(name) { // sessions are exempt: they would hold a permit forever
 			stream.Handler = s.gate.stream(name, stream.Handler)
 		}
 		guarded.Streams[i] = stream
@@ -47,7 +47,8 @@ func fullName(desc *grpc.ServiceDesc, method string) string {
 	return name
 }
 
-// unary adds a permit, memory for the answer and the audit log to a method.
+// unary wraps a unary method's handler. The wrapper takes a permit, reserves memory for the answer, and writes the
+// audit log.
 func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(server any, ctx context.Context, receive func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		var request any
@@ -81,7 +82,7 @@ func holdIfFull(ctx context.Context, err error) {
 	}
 }
 
-// stream adds permits and the audit log to a streaming method.
+// stream wraps a streaming method's handler. The wrapper takes permits and writes the audit log.
 func (g *Gate) stream(name string, handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
 		ctx := stream.Context()

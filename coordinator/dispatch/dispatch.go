@@ -26,7 +26,7 @@ type Shell interface {
 type Log interface {
 	// Append adds facts to the next entry.
 	Append(facts ...[]byte)
-	// Promise returns the mark of the entry that makes all appended facts durable.
+	// Promise returns a mark: the number of the log entry that will make all appended facts durable.
 	Promise() consensus.Number
 }
 
@@ -36,12 +36,12 @@ type Dispatcher struct {
 	Stalled bool
 
 	ledger *ledger.Ledger
-	log    Log // nil if nothing is kept
+	log    Log // nil if facts are not persisted
 	shell  Shell
 
 	durable  uint64                       // the number of durable facts
 	promised []ledger.Order               // orders and functions that have no mark yet
-	waiting  []batch                      // by rising mark
+	waiting  []batch                      // sorted by mark
 	held     map[plan.Fence]*workpb.Lease // grants that wait for the log
 	refunds  []ledger.CreditGranted       // for held grants that were revoked
 }
@@ -53,8 +53,8 @@ type batch struct {
 	promised []ledger.Order
 }
 
-// New returns the dispatcher of a term. Durable is the number of facts at its start. Without a
-// log, every fact counts as durable at once.
+// New returns the dispatcher for a term. The argument durable is the number of facts at the start of the term.
+// Without a log, every fact counts as durable at once.
 func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
 	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[plan.Fence]*workpb.Lease{}}
 }
@@ -105,7 +105,7 @@ func (d *Dispatcher) Settle() {
 	}
 }
 
-// Reached keeps the promises up to a durable mark. Call Settle afterwards.
+// Reached delivers the promises up to a mark that has become durable. Call Settle afterwards.
 func (d *Dispatcher) Reached(mark consensus.Number) {
 	for len(d.waiting) > 0 && d.waiting[0].mark <= mark {
 		b := d.waiting[0]
@@ -152,7 +152,7 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 	d.shell.Do(order)
 }
 
-// hold delays a grant until the log is durable up to here.
+// hold delays a grant until all facts so far are durable.
 func (d *Dispatcher) hold(g ledger.Grant) {
 	fence := plan.FenceOf(g.Lease.Fence)
 	d.held[fence] = g.Lease

@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// script is a shell and a log. An event that is an order comes back as the decision's only order.
+// script is a fake shell and log. If an event is an order, script returns it as the decision's only order.
 type script struct {
 	marks consensus.Number
 	seen  []string

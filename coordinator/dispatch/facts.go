@@ -5,8 +5,8 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
-// The plan of very many files exceeds consensus.MaxFact. Such a fact is logged in pieces. Each
-// piece starts with one of these bytes, and no fact does.
+// A plan with very many files can exceed consensus.MaxFact. Such a fact is logged in pieces. Each piece starts
+// with one of these bytes, which never start a whole fact.
 const (
 	morePieces = 0
 	lastPiece  = 255
@@ -61,7 +61,7 @@ func (r *Replica) Apply(facts consensus.Facts) error {
 // join returns the fact that a piece completes, or nil if more pieces follow.
 func (r *Replica) join(piece []byte) (state.Fact, error) {
 	if len(piece) == 0 || piece[0] != morePieces && piece[0] != lastPiece {
-		r.partial = nil // left by a leader that died; every term starts with a small fact
+		r.partial = nil // drop pieces left by a dead leader; every term starts with a small fact
 		return state.Decode(piece)
 	}
 	r.partial = append(r.partial, piece[1:]...)

@@ -14,7 +14,7 @@ func TestPiecesOfAnIncompleteFactAreDropped(t *testing.T) {
 	whole := encode([]state.Fact{large})
 	term := encode([]state.Fact{&facts.TermBegan{Term: 2}})
 	replica := Replica{State: state.New()}
-	for _, entry := range [][][]byte{whole[:1], term, whole} { // the leader dies; the next one writes it again
+	for _, entry := range [][][]byte{whole[:1], term, whole} { // the leader dies midway; the next rewrites the fact
 		if err := replica.Apply(entry); err != nil {
 			t.Fatal(err)
 		}

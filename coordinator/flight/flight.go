@@ -24,9 +24,9 @@ type Server interface {
 
 // Info describes a result.
 type Info struct {
-	// Schema is its first frame.
+	// Schema is the result's first frame.
 	Schema []byte
-	// Ticket is the name for Get.
+	// Ticket identifies the result in a call to Get.
 	Ticket         string
 	Records, Bytes int64
 }

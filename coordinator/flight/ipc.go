@@ -42,8 +42,8 @@ func IPC(frame []byte) (head, body []byte, err error) {
 	return head, body, nil
 }
 
-// CutColumns splits the first frame of a result's output into the names and types of its columns, as text,
-// and the schema's own frame.
+// CutColumns splits the first frame of a result's output into two parts: a text with the column names and types,
+// and the schema frame itself.
 func CutColumns(frame []byte) (columns, schema []byte) {
 	if field, _, size := protowire.ConsumeField(frame); field == columnsField {
 		columns, _ = raw.Field(frame[:size], columnsField)

@@ -6,7 +6,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// attempts is the number of attempts that each batch has.
+// attempts returns how many attempts each batch of the stage is allowed.
 func (k *work) attempts() uint32 {
 	if most := k.maxAttempts(); most > 0 {
 		return most
@@ -14,19 +14,19 @@ func (k *work) attempts() uint32 {
 	return 4
 }
 
-// lostStreams is the number of losses in a row, each with its worker, at which a stream fails. It
-// exceeds MaxLost because a stream runs much longer than a batch.
+// lostStreams is how many times in a row a stream's worker must be lost before the stream fails. It exceeds
+// MaxLost because a stream runs much longer than a batch.
 const lostStreams = 10
 
 // leastCommits and leastPlacings are the minimum attempts of the two commit steps. Moving files
 // into place is retried for minutes, because the old output may be partly gone.
 const leastCommits, leastPlacings = 4, 20
 
-// timedPlans is how many attempts planning has once it has run out of time.
+// timedPlans is the number of attempts allowed for planning after it has timed out.
 const timedPlans = 2
 
-// partAttempts is how many attempts of its own a part of a failed batch gets, because its inherited
-// failures may be another part's fault.
+// partAttempts is how many fresh attempts each part of a split batch gets. The failures that a part inherits may
+// have been caused by another part.
 const partAttempts = 2
 
 // unlimited is a number of attempts or losses that no batch reaches.
@@ -34,9 +34,9 @@ const unlimited = math.MaxUint32
 
 // allowance is how often a task may fail.
 type allowance struct {
-	attempts uint32 // the task may spend this many
-	losses   uint32 // it may be lost with its worker this often in a row
-	insists  bool   // it is retried even after a failure that is certain to repeat
+	attempts uint32 // the most attempts that the task may use
+	losses   uint32 // how often in a row the task's worker may be lost
+	insists  bool   // retry even after a failure that is certain to repeat
 }
 
 // allowanceOf returns the allowance for the task's kind of work. The first case that applies decides.
@@ -51,16 +51,16 @@ func (l *Ledger) allowanceOf(t *task) allowance {
 		return allowance{attempts: max(usual, leastCommits), losses: unlimited, insists: true}
 	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
 		return allowance{attempts: timedPlans, losses: unlimited}
-	case plan.SearchesBadRecord(t.kind): // lastErr is the failure of processing, not of this lease
+	case plan.SearchesBadRecord(t.kind): // ignore lastErr: it is from processing, not from this search
 		return allowance{attempts: usual, losses: unlimited, insists: true}
-	case startsStream && t.lastErr.class == plan.ClassUnavailable && k.job.Settings.MaxAttempts == 0: // its output is down
+	case startsStream && t.lastErr.class == plan.ClassUnavailable && k.job.Settings.MaxAttempts == 0: // the stream's output is down
 		return allowance{attempts: unlimited, losses: unlimited}
 	case !t.ofRecords():
 		return allowance{attempts: own, losses: unlimited}
 	case k.role == roleStream && k.job.Settings.MaxAttempts == 0: // a stream waits out an outage
 		return allowance{attempts: unlimited, losses: lostStreams - 1}
 	}
-	return allowance{attempts: own, losses: l.cfg.MaxLost} // more losses suggest a batch that takes whole workers down
+	return allowance{attempts: own, losses: l.cfg.MaxLost} // more losses suggest that the batch kills workers
 }
 
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.

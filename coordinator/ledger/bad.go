@@ -27,8 +27,8 @@ func (t *task) wantsAll() bool {
 	return t.isolated || t.slots == allSlots && t.kind == plan.KindProcess
 }
 
-// shouldHalve reports whether a failed batch is halved now. A batch whose bounds the user chose or
-// can see uses up its attempts first.
+// shouldHalve reports whether a failed batch should be halved now. If the user chose the batch's bounds or can see
+// them, the batch uses up its attempts first.
 func (l *Ledger) shouldHalve(t *task) bool {
 	if !t.divisible() {
 		return false
@@ -64,7 +64,7 @@ func (k *work) cutsAnywhere() bool {
 	return c.GetRule().IsLate() && !c.GetWholeFiles() && !c.GetSeen()
 }
 
-// changeKind makes the task ready as another kind of lease, with new attempts.
+// changeKind changes the task's kind of lease, resets its attempts, and makes it ready.
 func (l *Ledger) changeKind(t *task, kind plan.Kind) {
 	if t.kind == plan.KindProcess {
 		t.processFailures = t.spent
@@ -95,7 +95,8 @@ func (l *Ledger) split(t *task, at []int64) {
 	l.record(&facts.RangeSplit{Range: t.rangeOf().Proto(), Cuts: at})
 	k.basis = l.state.Facts // the parts' leases depend on this fact
 	t.enter(taskDropped)
-	from, waits := t.from, !failures[t.lastErr.class].certain && t.lastErr.class != plan.ClassKilledMemory // waiting may help
+	// The parts back off only if waiting may help.
+	from, waits := t.from, !failures[t.lastErr.class].certain && t.lastErr.class != plan.ClassKilledMemory
 	var parts []*task
 	for _, to := range append(slices.Clone(at), int64(t.to)) {
 		n := l.addTask(k, from, plan.Position(to))
@@ -119,9 +120,9 @@ func (l *Ledger) split(t *task, at []int64) {
 	}
 }
 
-// giveUp handles an indivisible batch without attempts. Its data is bad if other batches have
-// succeeded since its first failure. Otherwise the batch is a suspect: the cause may be an outage,
-// so it waits for the other batches.
+// giveUp handles a batch that can't be divided and has no attempts left. If other batches have succeeded since its
+// first failure, its data is bad and it is set aside. Otherwise the cause may be an outage, so the batch becomes a
+// suspect and waits for the other batches.
 func (l *Ledger) giveUp(t *task) {
 	k := t.work
 	switch {
@@ -134,7 +135,7 @@ func (l *Ledger) giveUp(t *task) {
 	}
 }
 
-// park makes a batch wait for the outcomes of the stage's other batches, as parked or as a suspect.
+// park makes a batch wait for the outcomes of the stage's other batches. The phase is taskParked or taskSuspect.
 func (l *Ledger) park(t *task, as taskPhase) {
 	t.enter(as)
 	l.settleSuspects(t.work)
@@ -181,8 +182,7 @@ func (l *Ledger) settleSuspects(k *work) {
 	}
 }
 
-// maySucceed reports whether a batch of the stage runs, or will run without a decision about the
-// suspects.
+// maySucceed reports whether a batch of the stage is running, or can run before the suspects are settled.
 func (l *Ledger) maySucceed(k *work) bool {
 	willRun := func(x cut.Span[*task]) bool {
 		t := x.Value
@@ -225,9 +225,9 @@ func (k *work) othersBad() uint64 {
 // anyBad is the limit on bad records while a percentage can't be applied yet.
 const anyBad = math.MaxInt64
 
-// maxBad is how many bad records the job may have, if it stays as it is or if the outcome is added.
-// The outcome may be nil. A percentage refers to all records, and their number is only known when all
-// are read: a compressed file can hold any number. Until then there is no limit.
+// maxBad returns how many bad records the job may have. If o is not nil, it includes that outcome's records. A
+// percentage limit refers to the total number of records, which is known only when all input is read, because a
+// compressed file can hold any number. Until then there is no limit.
 func (k *work) maxBad(o *workpb.Outcome) uint64 {
 	j := k.job
 	if j.MaxBad().Share == 0 || j.Plan == nil {
@@ -266,9 +266,10 @@ func (k *work) maxBad(o *workpb.Outcome) uint64 {
 	return j.MaxBad().Of(float64(all)) + uint64(allowed)
 }
 
-// hopeless is the number of bad records beyond which a job with a percentage stops looking for more in
-// failed batches. Each one costs several attempts, so a stage that fails on most records would take days
-// to reach the input's end. It is the percentage of twice the records that the input seems to have.
+// hopeless returns the number of bad records at which a job with a percentage limit stops searching failed batches
+// for more. It is the percentage applied to twice the estimated number of input records. Each search costs several
+// attempts, so without this cutoff a stage that fails on most records would take days to reach the end of its
+// input.
 func (k *work) hopeless() uint64 {
 	j := k.job
 	if j.MaxBad().Share == 0 || j.Plan == nil {
@@ -292,7 +293,7 @@ func (k *work) hopeless() uint64 {
 	return max(j.MaxBad().Of(2*records*size/read), fewBad)
 }
 
-// fewBad is how many bad records say too little to apply a percentage before the input's end.
+// fewBad is the number of bad records below which a percentage limit is not applied until all input is read.
 const fewBad = 1000
 
 func tooMany(bad int64, allowed jobspec.MaxBad) *pb.Note {

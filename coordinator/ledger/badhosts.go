@@ -9,13 +9,14 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A pool starts its workers on bad hosts last. Workers that run there already still get other jobs' batches,
-// because a host that is bad for one job may be good for another.
+// A pool uses bad hosts last when it starts workers. Workers that already run on a bad host still get other jobs'
+// batches, because a host that is bad for one job may be good for another.
 
 const (
 	// badFor is how long a pool remembers a bad host after its last failure.
 	badFor = 10 * time.Minute
-	// maxBadHosts limits the bad hosts of a pool, and maxJobsOfHost the jobs that are remembered with each.
+	// maxBadHosts limits the bad hosts of a pool. maxJobsOfHost limits the jobs that are remembered for each bad
+	// host.
 	maxBadHosts, maxJobsOfHost = 100, 100
 )
 
@@ -23,11 +24,12 @@ const (
 type badHost struct {
 	host, reason string
 	until        plan.Time
-	doubts       int          // that are not refuted
-	jobs         []plan.JobID // whose retries go elsewhere
+	doubts       int          // number of unrefuted doubts about the host
+	jobs         []plan.JobID // jobs whose retries avoid the host
 }
 
-// list makes the host of an open doubt the latest bad host of its pool, if it has one.
+// list adds the host of an open doubt to its pool's bad hosts, as the latest entry. It does nothing if the doubt
+// has no pool.
 func (l *Ledger) list(d *doubt, reason string) {
 	if !d.isOpen() || d.pool == nil {
 		return
@@ -43,7 +45,7 @@ func (l *Ledger) list(d *doubt, reason string) {
 	p.bad, d.listed = append(p.bad[max(len(p.bad)+1-maxBadHosts, 0):], bad), bad
 }
 
-// unlist stops counting a doubt, which may be nil, against its host.
+// unlist stops counting a doubt against its host. The doubt may be nil.
 func (d *doubt) unlist() {
 	if d != nil && d.listed != nil {
 		d.listed.doubts--
@@ -63,7 +65,8 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 
 func (l *Ledger) isBad(b *badHost) bool { return b.doubts > 0 && l.now < b.until }
 
-// isOneOfSeveral reports whether a worker's host may have others beside it: in its pool, or among the workers.
+// isOneOfSeveral reports whether hosts other than the worker's may exist: the worker belongs to a pool, or another
+// worker is on a different host.
 func (l *Ledger) isOneOfSeveral(w *workers.Worker) bool {
 	isElsewhere := func(other *workers.Worker) bool {
 		hasOtherHost := other.Host != "" && other.Host != w.Host
@@ -72,12 +75,13 @@ func (l *Ledger) isOneOfSeveral(w *workers.Worker) bool {
 	return w.Host != "" && (l.poolOf(w) != nil || l.fleet.Some(isElsewhere))
 }
 
-// isNewHost reports whether a worker is that of a host of `run --ssh`, and has yet to attach for the first time.
+// isNewHost reports whether a worker belongs to a host of `run --ssh` and has never attached yet.
 func (l *Ledger) isNewHost(w *workers.Worker) bool {
 	return l.cfg.Planner != "" && w.Session == 0 && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
 }
 
-// watchDoubts checks a job's doubts regularly from now on, as the reports of a pool would.
+// watchDoubts starts a periodic check of a job's doubts. It does the job of a pool's reports, which trigger the
+// same check.
 func (l *Ledger) watchDoubts(j *job) {
 	const every = 5 * time.Second
 	if j.watched {
@@ -93,18 +97,18 @@ func (l *Ledger) watchDoubts(j *job) {
 	})
 }
 
-// offersOther reports whether the pool can have a worker on another host.
+// offersOther reports whether the pool can run a worker on a host other than the given one.
 func (p *pool) offersOther(host string) bool {
 	return slices.ContainsFunc(p.UsableHosts, func(h string) bool { return h != host })
 }
 
 // detour tells a pool how to start a worker elsewhere, because a batch must avoid a host.
 type detour struct {
-	host      string // to avoid
+	host      string // the host to avoid
 	toReplace string // see ReportPoolResponse.worker_to_replace
 }
 
-// detourFor returns a pool's detour for a batch. It is zero if the batch needs none.
+// detourFor returns a pool's detour for a batch, or the zero value if the batch needs no detour.
 func (l *Ledger) detourFor(p *pool, t *task) detour {
 	d := l.awaitedDoubt(t)
 	if d == nil || !p.offersOther(d.host) {
@@ -116,7 +120,8 @@ func (l *Ledger) detourFor(p *pool, t *task) detour {
 	return detour{}
 }
 
-// workerToReplace returns an idle worker of a full pool whose workers are all on one host. Otherwise it returns "".
+// workerToReplace returns the name of an idle worker if the pool is full and all its workers are on the given
+// host. Otherwise it returns "".
 func (l *Ledger) workerToReplace(p *pool, host string) (idle string) {
 	if len(p.workers) < int(p.Max) {
 		return ""

@@ -8,11 +8,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The jobs of one bookmark run one at a time, and a new job first continues an unfinished one. These rules only save
-// work: the bookmark's commit refuses a job that another one has overtaken.
+// Jobs that share a bookmark run one at a time, and a new job first continues an unfinished job. These rules only
+// save work. Correctness comes from the bookmark's commit, which fails if another job has committed in the
+// meantime.
 
-// rivalOf returns the live job that keeps a job from using its bookmark, or 0. A stream shares its bookmark with the
-// streams that replace it.
+// rivalOf returns the live job that already uses the bookmark of a job with these settings, or 0. A stream shares
+// its bookmark with the streams that replace it.
 func (l *Ledger) rivalOf(s *facts.Settings) plan.JobID {
 	for j := range l.state.JobsOfBookmark(s) {
 		if !j.Phase.Over() && !isReplaced(j, s) {
@@ -30,8 +31,8 @@ func (l *Ledger) earlierOf(j *job) *job {
 	return l.jobs[plan.JobID(j.Settings.Earlier)]
 }
 
-// passOnEnd follows the end of a job. The user sees a continued job and the job that waits for it as one run, so
-// they fail and are cancelled together.
+// passOnEnd is called when a job ends, and updates the job that it waits for or that waits for it. The user sees a
+// continued job and its waiting successor as one run, so they fail or are cancelled together.
 func (l *Ledger) passOnEnd(j *job) {
 	if earlier := l.earlierOf(j); earlier != nil {
 		l.jobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
@@ -46,21 +47,22 @@ func (l *Ledger) passOnEnd(j *job) {
 	}
 }
 
-// takeOverBookmark accepts a job's plan, and drops the unfinished jobs of its bookmark. Until then the planner may
-// refuse the job, and a mistyped command must not cost their progress.
+// takeOverBookmark is called when a job's plan is accepted, and drops the other unfinished jobs of its bookmark.
+// They are not dropped earlier because the planner may still refuse the job, and a mistyped command must not
+// destroy their progress.
 func (l *Ledger) takeOverBookmark(j *job, p *workpb.Plan) {
 	for other := range l.state.JobsOfBookmark(j.Settings) {
 		wasContinued := uint64(other.ID) == j.Settings.Earlier && j.Before == nil
 		if other.Resumable && !other.Settings.Stream { // for streams, see dropContinued
 			l.drop(other)
 		} else if wasContinued && other.Phase == state.PhaseDone && other.HasBadRecords() {
-			p.LeavesInput = true // the earlier job has no client that would report them
+			p.LeavesInput = true // the earlier job has no client left to report its bad records
 		}
 	}
 }
 
-// dropContinued rules out a retry of the ended streams that a stream continues, so that they can expire. It has
-// just made its first checkpoint, and no longer needs theirs.
+// dropContinued is called when a stream has made its first checkpoint, and no longer needs the checkpoints of the
+// ended streams that it continues. It makes those streams unretriable, so that they can expire.
 func (l *Ledger) dropContinued(by *job) {
 	s := by.Settings
 	for _, old := range l.state.Jobs {
@@ -75,7 +77,8 @@ func (l *Ledger) dropContinued(by *job) {
 	}
 }
 
-// isReplaced reports whether a stream with some settings is a replacement of a job, or of the same stream.
+// isReplaced reports whether the stream with the settings by replaces j, or belongs to the same chain of
+// replacements as j.
 func isReplaced(j *state.Job, by *facts.Settings) bool {
 	return by.Writer != 0 && (uint64(j.ID) == by.Writer || j.Settings.Writer == by.Writer)
 }

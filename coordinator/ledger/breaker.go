@@ -51,15 +51,16 @@ func (t *task) countsForBreaker() bool {
 	return !t.usedUp()
 }
 
-// retriesLetters reports whether the stage may be running only records that were set aside before.
-// That is so in the retry of a done job, and in that of a failed one until a batch succeeds.
+// retriesLetters reports whether the stage may be running only former dead letters. This is true during the retry
+// of a done job. It is also true during the retry of a failed job, until a batch succeeds.
 func (k *work) retriesLetters() bool {
 	retriedWithoutSuccess := k.durable.EarlierBatches > 0 && k.noSuccess()
 	return k.job.Before != nil || retriedWithoutSuccess && k.job.allowsBad()
 }
 
-// suggestsBadData reports whether a batch's own data is the likely cause of its failure: the stage
-// has successes, and this batch fails for certain, fails again as a part, or fails while others succeed.
+// suggestsBadData reports whether a batch's own data is the likely cause of its failure. The stage must have
+// successful batches. In addition, the failure must be permanent, or the batch must be a part of a failed batch,
+// or other batches must have succeeded while it failed.
 func (t *task) suggestsBadData() bool {
 	if t.work.noSuccess() {
 		return false
@@ -99,7 +100,7 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 	l.scheduleJob(k.job, b.until, l.jobDue)
 }
 
-// trialsWithoutSuccess is how many failed trials a stage without any success survives.
+// trialsWithoutSuccess is how many failed trials are tolerated in a stage in which no batch has succeeded.
 const trialsWithoutSuccess = 1
 
 // mayAllBeBad reports whether one bad record per batch would explain all failures so far: no batch
@@ -119,8 +120,8 @@ func (l *Ledger) breakerBlocks(k *work) bool {
 	return l.now < b.until || trialRuns
 }
 
-// trial returns the batch that best tests whether an outage is over: a new one, or the one with the
-// fewest failures. If mayAllBeBad holds, the parts of the last trial come first.
+// trial returns the batch that best tests whether an outage is over: a new batch, or else the batch with the
+// fewest failures. If mayAllBeBad is true, the parts of the last trial come first.
 func (l *Ledger) trial(k *work, w *workers.Worker) (found *task) {
 	fits := func(t *task) bool { return l.leasable(t) && l.fit(t, w).Kind == why.Nothing }
 	for _, t := range k.ready {

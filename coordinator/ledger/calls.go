@@ -15,9 +15,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In a stage of calls, a record may be slow, and costly to repeat. A batch may stop early, when its time
-// is over or a call has failed. The positions before the stop are then done, the failed record becomes a
-// task, and the rest is free again.
+// In a stage of calls, a record may be slow, and costly to repeat. A batch may stop early, when its time is up or
+// a call has failed. The positions before the stop are then done, the failed record becomes a task of its own, and
+// the remaining positions are free again.
 
 // calls describes the stage's calls; nil if it makes none.
 func (k *work) calls() *workpb.Calls {
@@ -50,8 +50,8 @@ func (k *work) mayStop() bool {
 	return k.calls().GetMayStop() && k.hasRecords() && !plan.Whole(k.plan)
 }
 
-// callFor returns the time after which a batch starts no further call; 0 for no limit. The batch should
-// end well before its time limit.
+// callFor returns how long a batch may keep starting calls, or 0 for no limit. The batch should end well before
+// its time limit.
 func (l *Ledger) callFor(t *task) time.Duration {
 	k := t.work
 	if t.kind != plan.KindProcess || !k.sizedByCalls() || !k.mayStop() {
@@ -63,7 +63,7 @@ func (l *Ledger) callFor(t *task) time.Duration {
 // learnCalls passes the timing of a successful batch to callPace.
 func (k *work) learnCalls(x *lease, o *workpb.Outcome) {
 	seeking := o.Seeking.AsDuration()
-	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0) // the rest may lie in those two
+	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0) // link time may overlap seeking and loading
 	k.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
 		Calling: workTime(o) - seeking - onLink, Seeking: seeking,
@@ -77,11 +77,11 @@ func workTime(o *workpb.Outcome) time.Duration {
 	return o.Elapsed.AsDuration() - o.Loading.AsDuration()
 }
 
-// callsForLimit returns the largest batch of a stage that ends after some results. All slots together
-// get about as many positions as the missing results need.
+// callsForLimit returns the maximum batch size for a stage that ends after a LIMIT is reached. The size is chosen
+// so that all slots together get about as many positions as are needed for the missing results.
 func (k *work) callsForLimit(slots int) plan.Position {
 	made := k.durable.Sum.GetRecordsOut()
-	needed := float64(k.durable.Done.Size) // without any result, the positions double
+	needed := float64(k.durable.Done.Size) // with no results yet, double the positions done so far
 	if made > 0 {
 		needed *= float64(max(k.plan.GetPrefixLimit()-made, 1)) / float64(made)
 	}
@@ -111,8 +111,8 @@ func (k *work) enoughAt() plan.Position {
 	return last
 }
 
-// reportedRange returns the positions for which an outcome has results, or else a failure. The rest of a
-// stopped batch may be done already when a new leader gets the outcome.
+// reportedRange returns the positions for which an outcome has results or, if it has none, a failure. It omits the
+// rest of a stopped batch, which may already be done by the time a new leader gets the outcome.
 func reportedRange(o *workpb.Outcome) plan.Range {
 	r := plan.RangeOf(o.Range)
 	switch {
@@ -134,7 +134,8 @@ func (l *Ledger) refuseStop(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	}
 }
 
-// batchStopped handles a successful attempt that ended early. X is its lease, or nil if that has ended.
+// batchStopped handles a successful attempt that ended early. The argument x is the attempt's lease, or nil if the
+// lease has ended.
 func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	k := l.workOf(plan.RangeOf(o.Range))
 	from, to := plan.Position(o.Stop.At), plan.Position(o.Stop.FailedTo)
@@ -187,12 +188,12 @@ func (k *work) isFree(from, to plan.Position) bool {
 	return i < len(k.free.List) && k.free.List[i].From <= from && to <= k.free.List[i].To
 }
 
-// callFailed decides about a record that has failed in all its calls. It is bad, but first gets one
-// call on another worker, because the cause may lie in the machine. A run gets no such call. The
-// breaker counts neither.
+// callFailed handles a record whose call has failed, including all retries. The record is bad, but it first gets
+// one more call on another worker, because the machine may be the cause. A program's run doesn't get this extra
+// call. The breaker counts neither kind of failure.
 func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 	if t.noteFailedCall(e); !t.failedAsRun(e) && !t.runsOnce() {
-		l.blameWorker(w, t) // a second worker's failure excuses the first
+		l.blameWorker(w, t) // if a second worker fails too, the first is no longer blamed
 	}
 	l.doubtHost(t, w, plan.ClassRetryable)
 	if !t.ran {
@@ -210,7 +211,7 @@ func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 	}
 }
 
-// noteFailedCall adds an attempt to the task's history in which its record failed in all calls.
+// noteFailedCall records in the task's history an attempt in which every call for its record failed.
 func (t *task) noteFailedCall(e attemptError) {
 	retries := t.work.calls().GetRetries()
 	if !t.lastCall {
@@ -223,7 +224,7 @@ func (t *task) noteFailedCall(e attemptError) {
 	t.indivisible, t.lastCall, t.firstRetry = true, true, 0
 }
 
-// giveUpCall sets a record aside that gets no further call, or fails its job.
+// giveUpCall handles a record that gets no further call. It sets the record aside, or fails the job.
 func (l *Ledger) giveUpCall(t *task) {
 	k := t.work
 	if !k.job.allowsBad() && !t.excusesRun() && t.from < k.enoughAt() {
@@ -241,8 +242,8 @@ func (l *Ledger) giveUpCall(t *task) {
 	}
 }
 
-// onlyFails reports whether no call of the stage has succeeded, although the failed task is its last or
-// many have failed. The function is then at fault, and not the records.
+// onlyFails reports whether the function, and not the records, seems to be at fault. This is so if no call of the
+// stage has succeeded, and either t is the stage's last task or many records have failed.
 func (k *work) onlyFails(t *task) bool {
 	g := k.durable
 	failed := g.AsideSum.GetRecordsIn()
@@ -254,15 +255,15 @@ func (k *work) onlyFails(t *task) bool {
 	return failed >= fewBad || !hasMore && !slices.ContainsFunc(k.tasks.List, mayWork)
 }
 
-// noteCalled remembers that the user's code has seen a lease's records, and that its results are lost.
+// noteCalled records that the user's code has seen a lease's records, although the lease's results are lost.
 func (x *lease) noteCalled() {
 	if k := x.task.work; x.kind == plan.KindProcess && k.runsUsersCode() && k.role != roleStream {
 		k.called.Add(x.task.from, x.task.to)
 	}
 }
 
-// withRepeats returns an outcome's counters, including the records that earlier attempts have had. How
-// far those attempts got is unknown, so this is an upper estimate.
+// withRepeats returns an outcome's counters, with RecordsRepeated raised to cover the records that earlier
+// attempts were given. How far those attempts got is unknown, so the number is an upper bound.
 func (k *work) withRepeats(o *workpb.Outcome) *pb.Counters {
 	r, before := plan.RangeOf(o.Range), k.called.Size
 	if o.Counters == nil || !k.called.Overlaps(r.From, r.To) {

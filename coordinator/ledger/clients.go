@@ -91,7 +91,7 @@ type memoryUse struct {
 	all, plans int64
 	until      plan.Time // the time of the next recount
 
-	// The number of jobs with a keep time of their own.
+	// The number of jobs that set their own keep time.
 	ownPinned map[string]int64
 	pinned    int64
 }
@@ -125,7 +125,8 @@ func (h *memoryUse) add(j *state.Job, n int64) {
 	}
 }
 
-// answerKnown answers a submission whose key is in use. It succeeds if the job is the same.
+// answerKnown answers a submission whose key is already in use. The submission succeeds if it describes the same
+// job.
 func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) *Answer {
 	a, identity := &Answer{Code: AnswerForgotten, Job: k.Job, Existed: true}, k.Identity
 	if j := l.state.Job(k.Job); j != nil {
@@ -252,8 +253,8 @@ func (l *Ledger) expiryDue() {
 	l.expireAt(min(next, l.expireKeys()))
 }
 
-// pinned reports whether a job is kept for its own keep time, regardless of KeepJobs. The store of
-// a lone worker needs only its latest job.
+// pinned reports whether a job is kept for its own keep time, regardless of KeepJobs. With a lone worker no job is
+// pinned, because that store needs only its latest job.
 func (l *Ledger) pinned(s *facts.Settings) bool {
 	return s.KeepFor.AsDuration() > 0 && !l.cfg.LoneWorker
 }
@@ -265,11 +266,13 @@ func (l *Ledger) countEnded(j *state.Job, n int) {
 	}
 }
 
-// prune forgets ended jobs when there are more than KeepJobs. The user with the most ended jobs
-// loses one first, so that one user can't push out another user's results. It is the job that has
-// been neither run nor read for the longest time. Jobs with open readers stay, and don't count; the
-// shell limits their number. A user's failed streams, and the jobs that their bookmarks keep, count as
-// another user's, so that later jobs don't push them out.
+// prune forgets ended jobs when there are more than KeepJobs. It starts with the user who has the most ended jobs,
+// so that one user can't push out another user's results. Among a user's jobs, it picks the job that was least
+// recently run or read.
+//
+// Jobs with open readers are neither counted nor pruned; the shell limits their number. A user's failed streams,
+// and the jobs that are kept for bookmarks, are counted as if they belonged to a separate user, so that later jobs
+// don't push them out.
 func (l *Ledger) prune() {
 	if l.prunable <= l.cfg.KeepJobs {
 		return

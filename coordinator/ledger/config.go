@@ -22,25 +22,25 @@ type Config struct {
 	// RecallAfter is how long a lease may wait at a busy worker before it is recalled for an idle
 	// one.
 	RecallAfter time.Duration
-	// LoneBytes is the input size from which the only batch of a stage takes all free slots of its
-	// worker. A smaller exchange is one batch, which takes them too.
+	// LoneBytes is the input size at which a stage's only batch takes all free slots of its worker. An exchange
+	// smaller than LoneBytes is read in one batch, which also takes all free slots.
 	LoneBytes int64
 	// MaxLost is how often in a row a batch may be lost with its worker without spending an
 	// attempt.
 	MaxLost uint32
-	// Stuck is how long other batches wait for one that makes no progress: a trial, a batch that runs
-	// alone, or one whose parts have overtaken it.
+	// Stuck is how long other batches wait for a batch that makes no progress. It applies to a breaker's trial, an
+	// isolated batch, and a straggler whose parts have overtaken it.
 	Stuck time.Duration
-	// Race starts speculative execution when a batch's remaining time is this many times that of a
-	// new attempt. 0 turns speculation off.
+	// Race is the threshold for speculative execution. A batch is raced when its remaining time is Race times the
+	// expected time of a new attempt. 0 turns speculation off.
 	Race float64
 	// Alike is how many batches in a row must fail with the same error to open the breaker.
 	// BreakerMax is the longest wait between trials.
 	Alike      int
 	BreakerMax time.Duration
 
-	// MergeFanIn is how many neighbouring outputs one merge reads. A stage's outputs are merged
-	// before they are collected if there are more than that, with at least MergeBytes in total.
+	// MergeFanIn is how many neighbouring outputs one merge reads. A stage's outputs are merged before they are
+	// collected if there are more than MergeFanIn of them, with at least MergeBytes in total.
 	MergeFanIn int
 	MergeBytes int64
 	// InlineBytes is the largest result that stays in the ledger instead of the store. MaxInline is
@@ -64,11 +64,11 @@ type Config struct {
 	PlanTime, MaxBatchTime time.Duration
 	// KeepFor is the default time for which an ended job and its result are kept.
 	KeepFor time.Duration
-	// KeepAfterRead is how long a job is kept after its last reader, which may want to resume.
-	// MaxReadDelay is the longest time by which readers delay a job's expiry.
+	// KeepAfterRead is how long a job is kept after its last reader has left, in case that reader resumes.
+	// MaxReadDelay is the longest time by which readers can delay a job's expiry.
 	KeepAfterRead, MaxReadDelay time.Duration
-	// KeepKey is how long a submission's key outlives its job. KeepTemporaryKey is the same for a key
-	// that the client made up.
+	// KeepKey is how long a submission's key outlives its job. KeepTemporaryKey is the same for a key that the
+	// client generated itself.
 	KeepKey, KeepTemporaryKey time.Duration
 	// KeepJobs limits ended jobs, MaxJobs live jobs, and MaxCordoned cordoned names.
 	KeepJobs, MaxJobs, MaxCordoned int
@@ -86,13 +86,13 @@ type Config struct {
 	// LoneWorker is set if the only worker runs in the client's process. Errors then don't name the
 	// worker.
 	LoneWorker bool
-	// Planner names the lone worker if hosts help it, and is empty otherwise. It then only plans and commits,
-	// and the hosts do everything else.
+	// Planner is the name of the lone worker if remote hosts help it, and is empty otherwise. That worker then
+	// only plans and commits, and the hosts do everything else.
 	Planner string
 	// OneWorker means that the cluster never has a second worker.
 	OneWorker bool
-	// Cores limits the leases of a stage without a program or function, unless it is 0. It is for a lone
-	// worker that has more slots than cores.
+	// Cores limits the leases of a stage that runs no program or function; 0 means no limit. It is meant for a
+	// lone worker that has more slots than cores.
 	Cores int
 }
 

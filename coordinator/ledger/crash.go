@@ -12,14 +12,14 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// Any batch that runs on a worker may be the cause of its crash. So each of them is isolated: it runs
-// again as the only lease of a worker. Only a crash there counts against a job.
+// When a worker crashes, any of its batches may be the cause. So each of these batches is isolated: it runs again
+// as the only lease on a worker. Only the crash of an isolated batch counts against its job.
 
 // maxCrashes is how many crashes of isolated batches fail their job.
 const maxCrashes = 3
 
-// isolateAfter is how often in a row a batch may be lost with its worker before it is isolated too.
-// The system may kill a supervisor along with its worker, and then no crash is reported.
+// isolateAfter is how many times in a row a batch's worker may be lost before the batch is isolated, even without
+// a reported crash. No crash is reported if the OS kills the supervisor along with its worker.
 const isolateAfter = 2
 
 // isolate handles a batch that was running when its worker crashed. It spends no attempt.
@@ -58,12 +58,12 @@ func (l *Ledger) isolating(w *workers.Worker) *lease {
 	return nil
 }
 
-// endLongIsolation takes a worker back from an isolated lease that may never end: a stream's, or one
-// without progress. The batch runs again beside others. Its time doubles with each crash, so that a
-// slow crash is counted in the end.
+// endLongIsolation preempts an isolated lease that may never end, because it is a stream's lease or makes no
+// progress. The batch then runs again alongside other batches. The time allowed in isolation doubles with each
+// crash, so that a batch that takes long to crash is eventually caught.
 func (l *Ledger) endLongIsolation(w *workers.Worker) {
 	x := l.isolating(w)
-	if x == nil || x.duplicate || x.task.work.commits() { // a commit that stops leaves the output half replaced
+	if x == nil || x.duplicate || x.task.work.commits() { // stopping a commit would leave the output half replaced
 		return
 	}
 	const mostDoublings = 16
@@ -78,7 +78,7 @@ func (l *Ledger) endLongIsolation(w *workers.Worker) {
 	}
 }
 
-// evictStreams gives a reserved worker to an isolated batch if only streams run there. The streams
+// evictStreams frees a reserved worker for an isolated batch, if only streams run on that worker. The streams
 // continue from their checkpoints.
 func (l *Ledger) evictStreams(w *workers.Worker) {
 	h := l.loads[w]

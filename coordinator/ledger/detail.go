@@ -11,14 +11,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file tells each job's chronicle what happens. No decision depends on it.
+// This file records events in each job's chronicle. No scheduling decision depends on the chronicle.
 
 const (
 	// keptChronicles is how many ended jobs keep their chronicles. A full timeline takes 70 kB.
 	keptChronicles = 500
-	// A job that starts beside manyJobs live ones gets a timeline of only fewColumns.
+	// A job that starts while manyJobs other jobs are live gets a timeline of only fewColumns columns.
 	manyJobs, fewColumns = 500, 30
-	// wantedEvery is the least time between two samples of a job's wanted slots. Each visits all its tasks.
+	// wantedEvery is the shortest time between two samples of a job's wanted slots. Sampling is costly, because it
+	// visits all of the job's tasks.
 	wantedEvery = time.Second
 )
 
@@ -66,7 +67,7 @@ func (l *Ledger) openChronicle(j *job) {
 	j.chronicle = chronicle.New(j.Job, columns)
 }
 
-// keepChronicle keeps an ended job's chronicle, in place of the oldest one.
+// keepChronicle keeps an ended job's chronicle, and drops the oldest chronicle if there are too many.
 func (l *Ledger) keepChronicle(j *job) {
 	if len(l.past) == keptChronicles {
 		l.past[0], l.past = pastJob{}, l.past[1:]
@@ -78,7 +79,7 @@ func (l *Ledger) dropChronicle(id plan.JobID) {
 	l.past = slices.DeleteFunc(l.past, func(p pastJob) bool { return p.id == id })
 }
 
-// chronicleBegin notes that a lease runs, at the first sign of that.
+// chronicleBegin records that a lease has started running. It is called at the first sign of a start.
 func (l *Ledger) chronicleBegin(x *lease) {
 	if k := x.task.work; !x.attempt.Begun() {
 		x.attempt = k.job.chronicle.Begin(x.worker.Worker, k.stage, x.slots, l.now)
@@ -105,7 +106,7 @@ func (l *Ledger) chronicleRead(x *lease, records int64) {
 	x.task.work.job.chronicle.Read(&x.attempt, records, l.now)
 }
 
-// chronicleEnd notes the end of a lease, unless it has only waited.
+// chronicleEnd records the end of a lease, unless the lease never started.
 func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	if how != reported && !x.attempt.Begun() {
 		return
@@ -121,7 +122,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	case how == lost || how == expired:
 		reason = "the worker died or stopped responding"
 		c.Failed(nil, reason, l.now)
-	case x.executes() && how != reported: // its answers have counted
+	case x.executes() && how != reported: // an executor's work has already counted
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case how != reported || o == nil:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
@@ -141,14 +142,14 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	case !running.HasItems:
 	case cutShort:
 		c.Unfinished(running, nil, "", l.now)
-	case outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && o.GetStop() == nil: // batchStopped notes a stop
+	case outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && o.GetStop() == nil: // batchStopped records a batch that stopped early
 		c.Unfinished(running, o, reason, l.now)
 	}
 	c.End(&x.attempt, outcome, l.now)
 }
 
-// chronicleDone notes a batch that counts. It marks the places of its skipped records if the report has
-// them all, and otherwise the whole batch.
+// chronicleDone records an accepted batch. It marks the positions of the batch's skipped records as bad if the
+// report lists all of them. Otherwise it marks the whole batch.
 func (l *Ledger) chronicleDone(k *work, worker plan.WorkerID, o *workpb.Outcome) {
 	c, skipped := k.job.chronicle, o.Counters.GetRecordsSkipped()
 	c.Done(o, worker, l.now)

@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// A full disk is neither a batch's fault nor a host's, unless it is the worker's own. So it costs no attempt.
-// The stage pauses, and tries one batch at a time until one finds room.
+// A full disk is not the batch's fault. It is the host's fault only if the disk is the worker's own. So the
+// failure costs no attempt. The stage pauses, and tries one batch at a time until a batch finds room.
 
 const (
 	// roomWait is how long a batch waits for room before its job fails. A stream has no such limit.
@@ -23,7 +23,8 @@ const (
 	shortestRoomPause, longestRoomPause = time.Second, 30 * time.Second
 )
 
-// fullDisk is the pause of a stage that has found no room. It is zero if there is none.
+// fullDisk describes the pause of a stage that has hit a full disk. The zero value means that the stage is not
+// paused.
 type fullDisk struct {
 	reason  string
 	tryAt   plan.Time
@@ -33,7 +34,7 @@ type fullDisk struct {
 // isOfSharedDisk reports whether a failure is a full disk that all workers write to.
 func isOfSharedDisk(f *pb.Failure) bool { return note.StoreFull.Caused(f) || note.OutputFull.Caused(f) }
 
-// withWorker adds the worker's name to the error of its own full disk, unless there is no other worker.
+// withWorker adds the worker's name to an error about the worker's own full disk, unless there is only one worker.
 func (l *Ledger) withWorker(e attemptError) attemptError {
 	if oneDisk := l.cfg.LoneWorker && l.cfg.Planner == ""; oneDisk || e.failure == nil || isOfSharedDisk(e.failure) {
 		return e
@@ -50,7 +51,8 @@ func (t *task) foundFull(w *workers.Worker) bool {
 	return slices.ContainsFunc(t.excluded, func(x exclusion) bool { return x.worker == w.Worker && x.class == plan.ClassNoRoom })
 }
 
-// awaitRoom pauses a batch and its stage, or fails the job. The user of `run` is there to act, so it fails at once.
+// awaitRoom pauses a batch and its stage after a full disk, or fails the job if it has waited too long. Under
+// `millrace run` the job fails at once, because the user is present and can free space.
 func (l *Ledger) awaitRoom(t *task) {
 	k := t.work
 	t.fullSince = cmp.Or(t.fullSince, l.now)

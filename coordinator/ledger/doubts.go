@@ -11,9 +11,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An error that only one host has seen may be that host's fault. So the work is kept from that host
-// until a second one has tried it, and a pool starts a worker for that. A doubt never adds an attempt: it only
-// chooses where the remaining ones run. A doubt belongs to
+// An error that only one host has seen may be that host's fault. The ledger then has a doubt about the host. It
+// keeps the work off that host until a second host has tried it, and a pool starts a worker for this purpose. A
+// doubt never adds an attempt: it only chooses where the remaining attempts run. A doubt belongs to
 //
 //   - a batch, from its first failure;
 //   - a stage, if the host can't run it, or has failed Config.Alike of its batches and finished none;
@@ -24,7 +24,8 @@ type doubt struct {
 	host  string
 	pool  *pool // may be nil
 	state doubtState
-	// Any attempt waits for another host until briefly. The last one waits until until.
+	// The deadlines for finding another host. The field until applies to a batch's last attempt, and briefly to
+	// any other attempt.
 	briefly, until plan.Time
 	listed         *badHost // the pool's entry that counts this doubt; may be nil
 }
@@ -33,13 +34,13 @@ type doubtState uint8
 
 const (
 	doubtOpen    doubtState = iota // the work waits for another host
-	doubtDropped                   // no other host can be had, or the time is over
+	doubtDropped                   // no other host is available, or the deadline has passed
 	doubtRefuted                   // another host has failed too
 )
 
 func (d *doubt) isOpen() bool { return d != nil && d.state == doubtOpen }
 
-// endBy shortens the wait of a doubt, which may be nil.
+// endBy makes a doubt end no later than at. The doubt may be nil.
 func (d *doubt) endBy(at plan.Time) {
 	if d != nil {
 		d.until = min(d.until, at)
@@ -66,7 +67,7 @@ type hostRecord struct {
 	unrepeated bool // a failure here was final, and no other host has seen it
 }
 
-// recordOf returns the record of a worker's host in a stage. It returns nil if the host is the only one.
+// recordOf returns the record of a worker's host in a stage. It returns nil if there is no other host.
 func (l *Ledger) recordOf(k *work, w *workers.Worker) *hostRecord {
 	p, key, j := l.poolOf(w), stageOnHost{k.stage, w.Host}, k.job
 	if j.hosts[key] == nil && !l.isOneOfSeveral(w) {
@@ -78,7 +79,7 @@ func (l *Ledger) recordOf(k *work, w *workers.Worker) *hostRecord {
 	return j.hosts[key]
 }
 
-// doubtHost opens or refutes doubts after a failure that may lie in the worker's host.
+// doubtHost opens or refutes doubts after a failure that the worker's host may have caused.
 func (l *Ledger) doubtHost(t *task, w *workers.Worker, class plan.Class) {
 	k, row, record := t.work, failures[class], l.recordOf(t.work, w)
 	if row.ofHost == "" {
@@ -117,7 +118,7 @@ func (l *Ledger) doubtHost(t *task, w *workers.Worker, class plan.Class) {
 // failsAll reports whether a host has failed many batches of a stage, and finished none.
 func (l *Ledger) failsAll(r *hostRecord) bool { return r.failed >= l.cfg.Alike && !r.succeeded }
 
-// doubtStage keeps a stage from a worker's host. Until a batch succeeds, a stage has only one such doubt.
+// doubtStage keeps a stage off a worker's host. Until a batch succeeds, a stage has at most one such doubt.
 func (l *Ledger) doubtStage(k *work, w *workers.Worker, reason string) {
 	if k.doubt.isOpen() || k.doubt != nil && !k.hasGoodHost {
 		return
@@ -131,7 +132,7 @@ func (l *Ledger) doubtStage(k *work, w *workers.Worker, reason string) {
 	}
 }
 
-// skippedRuns handles a finished batch in which runs have failed, and reports whether all of them have.
+// skippedRuns handles a finished batch in which some runs have failed. It reports whether all of its runs failed.
 func (l *Ledger) skippedRuns(k *work, w *workers.Worker, o *workpb.Outcome) (all bool) {
 	record, failed := l.recordOf(k, w), o.Counters.GetRecordsSkipped()
 	if record == nil || failed == 0 || !slices.ContainsFunc(o.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedRun) {
@@ -147,7 +148,7 @@ func (l *Ledger) skippedRuns(k *work, w *workers.Worker, o *workpb.Outcome) (all
 	return true
 }
 
-// newDoubt returns a doubt about a worker's host. It is dropped at once if no other host can be had.
+// newDoubt returns a doubt about a worker's host. The doubt is dropped at once if no other host is available.
 func (l *Ledger) newDoubt(t *task, w *workers.Worker) *doubt {
 	d := &doubt{host: w.Host, pool: l.poolOf(w), briefly: l.now.Add(stallAfter), until: l.now.Add(l.cfg.WaitForWorker)}
 	l.excluding[t.work.job.ID] = true
@@ -166,7 +167,8 @@ func (l *Ledger) recallStage(k *work, w *workers.Worker) {
 	}
 }
 
-// trustHost weakens the doubts after a success. The lease is nil if it has ended.
+// trustHost updates the doubts after a batch has succeeded on w. The argument x is the batch's lease, or nil if
+// the lease has ended.
 func (l *Ledger) trustHost(k *work, x *lease, w *workers.Worker) {
 	k.hasGoodHost = true
 	if record := l.recordOf(k, w); record != nil {
@@ -180,12 +182,12 @@ func (l *Ledger) trustHost(k *work, x *lease, w *workers.Worker) {
 	case d.host == w.Host:
 		d.refute()
 		l.newWork = true
-	default: // the job gets on, and the host may have met only bad records
+	default: // the job makes progress, and the doubted host may only have hit bad records
 		d.endBy(l.now.Add(stallAfter))
 	}
 }
 
-// checkDoubt drops a doubt, which may be nil, if it is useless to wait any longer with a batch like t.
+// checkDoubt drops a doubt if there is no point in making a batch like t wait any longer. The doubt may be nil.
 func (l *Ledger) checkDoubt(d *doubt, t *task) {
 	if !d.isOpen() {
 		return
@@ -195,8 +197,8 @@ func (l *Ledger) checkDoubt(d *doubt, t *task) {
 	}
 }
 
-// hasOtherHost reports whether a pool or an attached worker could run a batch on another host. A pool that has a
-// worker there is judged by its workers, because it may have no room or host for a further one.
+// hasOtherHost reports whether a pool or an attached worker could run a batch on another host. If a pool already
+// has a worker on another host, only its existing workers count, because the pool may be unable to start more.
 func (l *Ledger) hasOtherHost(t *task, host string) bool {
 	staysElsewhere := func(name string) bool {
 		w := l.fleet.Get(plan.WorkerID(name))
@@ -213,8 +215,8 @@ func (l *Ledger) hasOtherHost(t *task, host string) bool {
 	})
 }
 
-// awaitedDoubt returns the doubt that keeps a batch from a host now, or nil. Only one applies at a time, because
-// two could leave the batch no host.
+// awaitedDoubt returns the doubt that currently keeps a batch off a host, or nil. Only one doubt applies at a
+// time, because two doubts could exclude every host.
 func (l *Ledger) awaitedDoubt(t *task) *doubt {
 	switch k := t.work; {
 	case t.kind == plan.KindSetAside && !t.hasUnfitWorker(): // any host can record a failure
@@ -250,14 +252,15 @@ func (t *task) hasUnfitWorker() bool {
 	return slices.ContainsFunc(t.excluded, isLasting) || len(t.work.excluded) > 0
 }
 
-// postponesLast returns Lease.postpones_last. A function needs no such retry: it gets a last call elsewhere.
+// postponesLast returns the value for Lease.postpones_last. It is true only for programs' runs, because a
+// function's failed record gets a last call on another worker anyway.
 func (l *Ledger) postponesLast(t *task, w *workers.Worker) bool {
 	mayDoubtRun := t.work.plan.GetRuns() != nil && (t.doubt == nil || t.doubt.isOpen())
 	return mayDoubtRun && l.isOneOfSeveral(w) && l.hasOtherHost(t, w.Host)
 }
 
-// blameLoneHost is called with a batch's final error, which may be nil. If only one host has seen the error, it
-// remembers that host for the job's retry, and returns an error that names it.
+// blameLoneHost is called with a batch's final error, which may be nil. If only one host has seen the error,
+// blameLoneHost remembers that host for the job's retry, and returns a copy of the error that names the host.
 func (t *task) blameLoneHost(f *pb.Failure) *pb.Failure {
 	d := t.doubt
 	if d == nil || d.state == doubtRefuted || t.lastErr.class == plan.ClassNoRoom {
@@ -271,7 +274,7 @@ func (t *task) blameLoneHost(f *pb.Failure) *pb.Failure {
 	return onHost(f, d.host)
 }
 
-// onHost returns a copy of a failure, which may be nil, whose texts name a host.
+// onHost returns a copy of a failure with the host's name added to its texts. The failure may be nil.
 func onHost(f *pb.Failure, host string) *pb.Failure {
 	suffix := " (on host " + host + ")"
 	if f == nil || strings.HasSuffix(f.Message, suffix) {
@@ -285,8 +288,8 @@ func onHost(f *pb.Failure, host string) *pb.Failure {
 	return f
 }
 
-// listLoneHost is called when a job ends. If its final failures were all on one host, which has finished nothing
-// in their stages, the pool remembers that host for the job's retry.
+// listLoneHost is called when a job ends. It checks whether all of the job's final failures were on one host, and
+// that host finished no batch of the affected stages. If so, the pool remembers the host for the job's retry.
 func (l *Ledger) listLoneHost(j *job) {
 	for _, k := range j.works {
 		for _, x := range k.tasks.List {

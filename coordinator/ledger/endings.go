@@ -96,12 +96,12 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.notifyJob(j.ID)
 }
 
-// endAll ends the leases of a worker that match. The waiting ones end first, because the end of a
-// running one would give them its slot.
+// endAll ends the leases of a worker that match. It ends the waiting leases first, because ending a running lease
+// would give its slot to a waiting lease.
 func (l *Ledger) endAll(w *workers.Worker, match func(*lease) bool, end func(*lease)) {
 	for _, waiting := range []bool{true, false} {
 		for _, x := range slices.Clone(l.loads[w].leases) {
-			if x.waits() == waiting && l.leases[x.fence] == x && match(x) { // an earlier end may have ended its job
+			if x.waits() == waiting && l.leases[x.fence] == x && match(x) { // ending an earlier lease may have ended this lease's job
 				end(x)
 			}
 		}
@@ -124,8 +124,8 @@ func (l *Ledger) takeSlotTime(j *job) *pb.SlotTime {
 	return t.Proto()
 }
 
-// remove takes a lease out of the list. Leases end roughly in grant order, so it moves the few
-// before the lease and not the thousands after it.
+// remove takes a lease out of the list. Leases end roughly in grant order, so remove shifts the few entries before
+// the lease instead of the thousands after it.
 func (h *workerLoad) remove(x *lease) {
 	i := slices.Index(h.leases, x)
 	copy(h.leases[1:], h.leases[:i])
@@ -136,7 +136,7 @@ func (h *workerLoad) remove(x *lease) {
 	}
 }
 
-// settle frees an ended lease's slots, and replaces its estimated cost by the real one.
+// settle frees an ended lease's slots, and replaces its estimated cost with the actual cost.
 func (l *Ledger) settle(x *lease) {
 	j := x.task.work.job
 	if j.user.full() {

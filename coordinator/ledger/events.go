@@ -8,9 +8,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Event is something that happened. [Ledger.Step] takes these types, by value. The ledger keeps the
-// messages in them, and may change an outcome before it logs it. So the shell must have checked their
-// limits, and must not change them afterwards.
+// Event is an input to the ledger. [Ledger.Step] takes the types in this file, by value. The ledger keeps the
+// messages that an event contains, and may change an outcome before logging it. So the shell must check the
+// messages' limits beforehand, and must not change the messages afterwards.
 type Event any
 
 // Events from clients.
@@ -20,7 +20,7 @@ type (
 		// Key makes the submission idempotent, unless it is empty. The same key with another Spec
 		// is refused.
 		Key string
-		// TemporaryKey: the client made up Key, only to repeat its call.
+		// TemporaryKey: the client generated Key itself, only so that it can safely repeat its call.
 		TemporaryKey bool
 		Settings     *facts.Settings
 		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
@@ -157,10 +157,10 @@ type (
 		Session plan.SessionID
 		Leases  int
 		Ahead   plan.Duration
-		// Unsent: the credit is that of grants that were revoked before they were sent.
+		// Unsent: this is a refund for grants that were revoked before they were sent.
 		Unsent bool
 	}
-	// PermitsAsked: calls on a worker wait for their step's rate.
+	// PermitsAsked: a worker asks for permits, because its calls are waiting on their step's rate limit.
 	PermitsAsked struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -190,5 +190,5 @@ type (
 // Ticked: the Wake time of a [Decision] has come.
 type Ticked struct{}
 
-// ClockRead: the leader's wall clock shows a time. See [Ledger.WallClockMoved].
+// ClockRead: the shell reports the leader's wall-clock time. See [Ledger.WallClockMoved].
 type ClockRead struct{ Wall plan.Time }

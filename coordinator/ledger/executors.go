@@ -11,10 +11,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream's keeper reports how many slots it wants. Each slot beyond its own is an executor: a lease
-// that runs the slices which the keeper sends it, and ends by itself after some seconds. An executor has
-// no output and no fact in the log. Its task is in no list of its stage, and is never retried: the stream
-// simply lacks an executor again.
+// A stream's keeper reports how many slots it wants. Each slot beyond the keeper's own is an executor: a lease
+// that runs the slices that the keeper sends it, and ends by itself after a few seconds. An executor has no
+// output, and leaves no fact in the log. Its task is not in any of the stage's lists, and is never retried. When
+// an executor ends, the stream simply needs a new one.
 
 const (
 	// maxStreamSlots bounds the slots that one stream may want.
@@ -51,7 +51,7 @@ func (l *Ledger) lacksExecutor(k *work) bool {
 	return len(k.executors.leases) < l.executorsWanted(k)
 }
 
-// newExecutor returns the task for a stream's next executor. Its range only names the stage.
+// newExecutor returns the task for a stream's next executor. The task's range serves only to identify the stage.
 func (k *work) newExecutor() *task {
 	return &task{work: k, kind: plan.KindExecute, to: 1, excluded: k.executors.excluded}
 }
@@ -109,14 +109,16 @@ func (l *Ledger) executorReported(x *lease, o *workpb.Outcome) {
 	l.end(x, how, "")
 }
 
-// excludeExecutors bars an executor's worker from further ones, unless it is barred for longer.
+// excludeExecutors bars an executor's worker from running further executors. An existing exclusion that lasts
+// longer is kept.
 func (l *Ledger) excludeExecutors(x *lease, e exclusion) {
 	list, w := &x.task.work.executors.excluded, x.worker
 	if old := list.find(w, l.now); e.until <= l.now || old != nil && old.until >= e.until {
 		return
 	}
 	e.worker, e.incarnation = w.Worker, w.Incarnation
-	*list = slices.DeleteFunc(slices.Clone(*list), func(old exclusion) bool { return old.until <= l.now }) // tasks share the list
+	// Clone the list, because tasks share it.
+	*list = slices.DeleteFunc(slices.Clone(*list), func(old exclusion) bool { return old.until <= l.now })
 	list.add(e)
 	l.scheduleJob(x.task.work.job, e.until, func(*job) { l.newWork = true })
 }
@@ -135,11 +137,12 @@ func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *task {
 	return k.newExecutor()
 }
 
-// fairTurns is turns, except that a stream that lacks an executor goes after the jobs of its share that
-// run fewer slots by weight. A stream needs its slots at every moment, so its past work doesn't count.
+// fairTurns is like turns, but orders streams that need an executor differently. Such a stream comes after those
+// jobs of its share that currently run fewer slots, relative to their weight. Its past work is ignored, because a
+// stream needs its slots at all times.
 func (l *Ledger) fairTurns(w *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
-		var streams []*job // of one share, by compareRunning
+		var streams []*job // all from one share, sorted by compareRunning
 		yieldBefore := func(j *job) bool {
 			for ; len(streams) > 0; streams = streams[1:] {
 				sameShare := j != nil && j.share == streams[0].share

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// Job returns a view of a job at a time.
+// Job returns a view of a job as of the given time.
 func (l *Ledger) Job(id plan.JobID, at plan.Time) (why.Job, bool) {
 	sj := l.state.Job(id)
 	if sj == nil {
@@ -48,7 +48,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		k := j.oldest()
 		v.Stats.Stream = k.stream
 		if x := k.keeper(); x != nil {
-			if v.Stats.Status = x.read.GetStatus(); x.task.tries == 1 { // a retry doesn't show the failed attempt's status
+			if v.Stats.Status = x.read.GetStatus(); x.task.tries == 1 { // after a failure, show only the new attempt's status
 				v.Stats.Status = k.status
 			}
 		}
@@ -73,7 +73,7 @@ func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	return list
 }
 
-// Worker returns a view of a worker at a time.
+// Worker returns a view of a worker as of the given time.
 func (l *Ledger) Worker(id plan.WorkerID, at plan.Time) (why.Worker, bool) {
 	if w := l.fleet.Get(id); w != nil {
 		return why.WorkerOf(w, max(at, l.now)), true
@@ -136,7 +136,8 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	return reasons
 }
 
-// mayAwaitReader reports whether only a client can hold back the stage's free positions.
+// mayAwaitReader reports whether the only thing that can hold back the stage's free positions is a slow reader of
+// the result.
 func (l *Ledger) mayAwaitReader(k *work) bool {
 	if k.inPipeline() {
 		return k.consumer() == nil && l.readable(k) < 0
@@ -144,8 +145,8 @@ func (l *Ledger) mayAwaitReader(k *work) bool {
 	return k.role != roleStream
 }
 
-// neediest returns the work that best explains a job's wait: one that waits for a worker, or else one
-// that waits for anything but its leases.
+// neediest returns the open stage that best explains why a job waits. It prefers a stage that waits for a worker,
+// and then a stage that waits for anything other than its own running leases.
 func (l *Ledger) neediest(j *job) *work {
 	if j.oldest().inPipeline() {
 		return cmp.Or(j.firstOffered(), j.findWork(func(k *work) bool { return k.withheld > 0 }), l.bottleneck(j))
@@ -157,7 +158,7 @@ func (l *Ledger) neediest(j *job) *work {
 // leasedTasks counts the stage's leases without their duplicates.
 func (k *work) leasedTasks() int { return k.leases - len(k.duplicates) }
 
-// awaitsInputs reports whether the job has a stage of that number that reads outputs, and has not begun.
+// awaitsInputs reports whether the given stage exists, reads the outputs of other stages, and has not begun.
 func (j *job) awaitsInputs(stage int) bool {
 	if stage >= len(j.Stages) || plan.Scans(j.StagePlan(stage)) {
 		return false
@@ -224,8 +225,8 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	return reasons
 }
 
-// unfit returns the workers that are excluded from a batch, sorted by name. They are attached, or stand for
-// their pool.
+// unfit returns the workers that are excluded from a batch, sorted by name. It lists only workers that are
+// attached, or whose exclusion applies to their whole pool.
 func (l *Ledger) unfit(t *task) (list []why.Unfit) {
 	for _, x := range slices.Concat(t.work.excluded, t.excluded) {
 		w := l.fleet.Get(x.worker)

@@ -9,9 +9,9 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// A failure in a pipeline doesn't end its job at once. The earlier stages finish their running batches, so that a
-// retry doesn't repeat those calls. If the pipeline ends in a LIMIT, the records before the failure flow on, because
-// they may be enough.
+// A failure in a pipeline doesn't end its job at once. The earlier stages first finish their running batches, so
+// that a retry doesn't repeat those calls. If the pipeline ends in a LIMIT, the records before the failure keep
+// flowing, because they may be enough to satisfy it.
 
 // failureWait is the most time that a failure waits for the running batches of earlier stages.
 const failureWait = time.Minute
@@ -23,10 +23,10 @@ type failing struct {
 	beforeLimit bool // a later stage's LIMIT may not need the range
 }
 
-// blocks reports whether the failure, which may be nil, stops all leases.
+// blocks reports whether the failure stops all new leases. The receiver may be nil.
 func (f *failing) blocks() bool { return f != nil && !f.beforeLimit }
 
-// lastBefore returns a stage's last position that comes before the failure, which may be nil.
+// lastBefore returns a stage's last position before the failure. The receiver may be nil.
 func (f *failing) lastBefore(stage int) plan.Position {
 	switch {
 	case f == nil || stage > f.Stage:
@@ -54,7 +54,7 @@ func (l *Ledger) failAt(t *task, fault *facts.Fault) {
 	l.requeue(j)
 }
 
-// checkFailing ends the wait of a job's failure when nothing is left to wait for.
+// checkFailing ends a job that has a pending failure, once there are no more batches to wait for.
 func (l *Ledger) checkFailing(j *job) {
 	switch f := j.failing; {
 	case f == nil:
@@ -65,7 +65,7 @@ func (l *Ledger) checkFailing(j *job) {
 	}
 }
 
-// failIn ends a job with its failure after a delay, if it still has that failure then.
+// failIn ends a job with its pending failure after a delay, unless the failure has changed or was cleared by then.
 func (l *Ledger) failIn(j *job, delay time.Duration) {
 	f := j.failing
 	l.scheduleJob(j, l.now.Add(delay), func(j *job) {

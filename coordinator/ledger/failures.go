@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// scope is what a failure excludes its worker from, and for how long.
+// scope says from which work a failure excludes its worker, and for how long.
 type scope uint8
 
 const (
@@ -48,7 +48,7 @@ var failures = map[plan.Class]struct {
 	fallback fallback // what happens if all workers are excluded
 	blames   bool     // it counts toward the worker's quarantine
 	reason   why.Kind // how Explain describes the exclusion
-	ofHost   string   // the reason for a bad host; "" if the failure needs no second opinion
+	ofHost   string   // shown for a bad host; "" if the host is never in doubt
 }{
 	plan.ClassUnspecified:  {},
 	plan.ClassRetryable:    {spends: true, halves: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a batch failed there"},
@@ -74,9 +74,9 @@ type attemptError struct {
 	reason  string      // the message for people
 	fence   plan.Fence  // set if the worker reported the failure
 	worker  plan.WorkerID
-	attempt uint32 // the attempt that reported failure
+	attempt uint32 // the attempt that the field failure comes from
 
-	callRetries uint32 // of the attempt, unless another fact has them
+	callRetries uint32 // the attempt's retried calls, unless another fact logs them
 }
 
 // reasonOf returns the start of a worker's message, for the ledger's own messages.
@@ -114,7 +114,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 	spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
 	if !isOfSharedDisk(e.failure) {
 		l.exclude(t, x.worker, e)
-		if spends || !row.free || t.lost >= isolateAfter { // a single loss is usual
+		if spends || !row.free || t.lost >= isolateAfter { // a single loss is normal
 			l.doubtHost(t, x.worker, e.class)
 		}
 	}
@@ -159,7 +159,7 @@ func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
 // remember adds a failed attempt to the task's history.
 func (l *Ledger) remember(t *task, e attemptError) {
 	row := failures[e.class]
-	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class) // that worker could not start the program
+	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class) // a worker that couldn't start the program doesn't count
 	if row.free {
 		t.lost++
 		t.isolated = t.isolated || t.lost >= isolateAfter
@@ -169,9 +169,9 @@ func (l *Ledger) remember(t *task, e attemptError) {
 	switch {
 	case row.ends:
 		t.lastErr = e
-	case e.class == plan.ClassNoRoom: // it says nothing about the batch, so an earlier error stays
+	case e.class == plan.ClassNoRoom: // says nothing about the batch, so keep the earlier error
 		t.noRoom = l.withWorker(e)
-	case plan.SearchesBadRecord(t.kind): // the search is about the failure of processing, so that one stays
+	case plan.SearchesBadRecord(t.kind): // keep the processing error that started the search
 		if plan.Replaces(t.lastErr.class, row.spends) {
 			t.lastErr = e
 		}
@@ -249,7 +249,7 @@ type batchOf struct {
 	number uint32
 }
 
-// ancestor is the number of the original batch that the task is, or is a part of.
+// ancestor returns the number of the task's original batch: the task itself, or the batch that it was split from.
 func (t *task) ancestor() uint32 {
 	if t.partOf > 0 {
 		return t.partOf
@@ -324,7 +324,7 @@ func spentReason(t *task) string {
 	return "a batch failed" + times
 }
 
-// failJobAs is failJobBy for a reason that has a kind.
+// failJobAs is like failJobBy, but takes the reason as a note.
 func (l *Ledger) failJobAs(t *task, cause *pb.Note) { l.failJobBy(t, cause.Text, cause) }
 
 // failJobBy fails a job because of a batch. A batch that may be unneeded is parked instead.
@@ -385,7 +385,7 @@ func (t *task) describeIn(f *facts.Fault) {
 	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
-// purpose is the task's original kind, also while it is being halved or set aside.
+// purpose returns the task's original kind, even while the task is being halved or set aside.
 func (t *task) purpose() plan.Kind {
 	if plan.SearchesBadRecord(t.kind) {
 		return plan.KindProcess
@@ -393,13 +393,13 @@ func (t *task) purpose() plan.Kind {
 	return t.kind
 }
 
-// backOff delays a batch's next attempt exponentially. A part of a batch that had no attempt left
-// gets the shortest delay.
+// backOff delays a batch's next attempt, with exponential backoff. A part gets the shortest delay if the batch
+// that it was split from had no attempts left.
 func (l *Ledger) backOff(t *task) {
 	wait := l.cfg.BackoffMax
 	if n := max(t.spent, 1) - 1; t.inherited >= t.work.attempts() {
 		wait = l.cfg.BackoffMin
-	} else if t.work.endless() { // the whole stream waits for it
+	} else if t.work.endless() { // keep the delay short, because the whole stream waits
 		wait = min(l.cfg.BackoffMin<<min(n, 5), wait)
 	} else if n < 16 {
 		wait = min(l.cfg.BackoffMin<<n, wait)
@@ -435,8 +435,8 @@ func (l *Ledger) checkStageExcluded(k *work) {
 	}
 }
 
-// checkExcluded handles a waiting batch from which every possible worker is excluded. The mildest
-// of its exclusions decides what happens.
+// checkExcluded handles a waiting batch from which every possible worker is excluded. The least severe exclusion
+// decides what happens.
 func (l *Ledger) checkExcluded(t *task) {
 	k := t.work
 	if !t.pending() {
@@ -467,11 +467,11 @@ func (l *Ledger) checkExcluded(t *task) {
 	if left == waitRoom && t.noRoom.class == plan.ClassNoRoom {
 		l.awaitRoom(t)
 	}
-	l.checkExcluded(t) // the lifted exclusions may be those of workers that have left
+	l.checkExcluded(t) // check again: the lifted exclusions may belong to workers that have left
 }
 
-// hasCandidate reports whether any worker could run the batch. Detached workers count if away is
-// set. Workers with a full disk don't.
+// hasCandidate reports whether any worker could run the batch. Detached workers count only if away is set. Workers
+// with a full disk never count.
 func (l *Ledger) hasCandidate(t *task, away bool) bool {
 	return l.fleet.Some(func(w *workers.Worker) bool {
 		startingHost := l.cfg.Planner != "" && !t.work.group.plans && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
@@ -480,7 +480,8 @@ func (l *Ledger) hasCandidate(t *task, away bool) bool {
 		if !takesWork || t.foundFull(w) {
 			return false
 		}
-		return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing // its processors are unknown until it attaches
+		// A worker's processors are unknown until it attaches.
+		return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing
 	})
 }
 

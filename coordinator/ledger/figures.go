@@ -16,7 +16,7 @@ type Figures struct {
 	Totals
 	// Jobs counts the known jobs by state.
 	Jobs map[pb.JobState]int
-	// Ready batches are cut and wait for a worker. Leased batches have one.
+	// Ready counts the batches that are cut and wait for a worker. Leased counts the batches that have a worker.
 	Ready, Leased int
 	// Hungry is the longest time that a queued job has waited for a lease.
 	Hungry plan.Duration
@@ -24,11 +24,11 @@ type Figures struct {
 
 // Totals are counters since this leader started. They never decrease.
 type Totals struct {
-	// Ended jobs, by state.
+	// Ended counts the ended jobs by state.
 	Ended map[pb.JobState]int64
-	// Done batches; planning, merges and commits are not counted.
+	// Done counts the finished batches, without planning, merges and commits.
 	Done int64
-	// Failed attempts, by class.
+	// Failed counts the failed attempts by class.
 	Failed map[plan.Class]int64
 	// Records and Bytes are the source input of the winning attempts.
 	Records, Bytes int64
@@ -50,11 +50,12 @@ func (t *Totals) countFailure(c plan.Class) {
 	t.Failed[c]++
 }
 
-// Figures returns the metrics at a time.
+// Figures returns the metrics as of the given time.
 func (l *Ledger) Figures(at plan.Time) Figures {
 	f := Figures{Totals: l.totals, Jobs: map[pb.JobState]int{}}
 	f.Ended, f.Failed = maps.Clone(f.Ended), maps.Clone(f.Failed)
-	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free) // the jobs' idle times overlap
+	// Idle time is not summed over the jobs, because their idle times overlap.
+	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free)
 	for _, j := range l.state.Jobs {
 		f.Jobs[j.PublicState()]++
 	}
@@ -97,8 +98,8 @@ func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
 	return list
 }
 
-// lag returns the lag that a stream's keeper has reported. It grows by itself while the stream has no keeper, or
-// while its keepers fail, because no report then tells the truth.
+// lag returns the lag that a stream's keeper has reported. While the stream has no keeper, or its keepers keep
+// failing, there is no reliable report, so the lag grows with the clock.
 func (j *job) lag(at plan.Time) plan.Duration {
 	k := j.oldest()
 	lag := k.stream.GetLag().AsDuration()

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// blocked returns why no batch of a stage may be leased now, if there is a reason.
+// blocked returns the reason why no batch of a stage may be leased now, or why.Nothing.
 func (l *Ledger) blocked(k *work) why.Reason {
 	j, r := k.job, l.stageBlocked(k)
 	if r.Kind == why.Nothing && j.user.full() {
@@ -21,7 +21,7 @@ func (l *Ledger) blocked(k *work) why.Reason {
 	return r
 }
 
-// stageBlocked is blocked without the quota. Jobs stay queued while their user is at the quota.
+// stageBlocked is like blocked, but ignores the user's quota. Jobs stay queued while their user is at the quota.
 func (l *Ledger) stageBlocked(k *work) why.Reason {
 	j := k.job
 	due := j.Submitted.Add(j.Settings.Delay.AsDuration())
@@ -102,8 +102,8 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	return why.Reason{Kind: why.Away}
 }
 
-// mayWaitAt reports whether a batch may wait for a slot at a busy worker. It may not beside a keeper,
-// whose slot it would take at the next checkpoint.
+// mayWaitAt reports whether a batch may be queued at a busy worker. This is not allowed on a worker that runs a
+// stream's keeper, because the batch would take the keeper's slot at the next checkpoint.
 func (l *Ledger) mayWaitAt(t *task, w *workers.Worker) bool {
 	h := l.loads[w]
 	prefetches := !h.stalled && h.keepers == 0
@@ -138,8 +138,8 @@ func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 // exclusion bars a worker from a batch or a stage.
 type exclusion struct {
 	worker plan.WorkerID
-	pool   *pool // whose other workers would probably fail too; may be nil
-	// An exclusion ends at until. If that is Never, it ends with this incarnation of the worker.
+	pool   *pool // the worker's pool, whose other workers may fail too; may be nil
+	// An exclusion ends at the time until. If until is Never, it ends when this incarnation of the worker ends.
 	incarnation uint64
 	until       plan.Time
 	class       plan.Class // of the failure
@@ -200,13 +200,13 @@ func (l *Ledger) leasable(t *task) bool {
 // inputsFit reports whether a lease can carry the stage's inputs.
 func (k *work) inputsFit() bool { return !k.unpacked && !k.tooManyInputs }
 
-// unorderedLead multiplies UnreadOutputs for an unordered result, whose outputs behind a slow batch count
-// although they are sent.
+// unorderedLead multiplies UnreadOutputs for an unordered result. Such a result needs a higher limit, because
+// outputs after a slow batch still count as unread when they have been sent.
 const unorderedLead = 50
 
-// readable is the last position at which a batch may start. In a serial stage, that is the end of
-// the previous batch. When too much of a read-once result is unread, only the batch that the reader
-// waits for may start. Outputs that were already sent don't count toward UnreadOutputs.
+// readable returns the last position at which a batch may start. In a serial stage, that is the end of the
+// previous batch. When too much of a read-once result is unread, only the batch that the reader waits for may
+// start. Outputs that were already sent don't count toward UnreadOutputs.
 func (l *Ledger) readable(k *work) plan.Position {
 	g := k.durable
 	if k.role == roleStream {
@@ -234,7 +234,8 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 	ask := l.askFor(k, k.pace.of(w))
 	t := task{work: k, kind: k.kind(), from: from, to: l.batchEnd(k, from, to, ask)}
 	if ask.Speed > 0 && !l.endsInTime(&t, w, 1) {
-		fits := k.pace.withLink(w) * (w.Until.Sub(l.now) - endSlack).Seconds() / 2 // a cut may come later than asked
+		// Use only half of the time left, because the cut may fall later than requested.
+		fits := k.pace.withLink(w) * (w.Until.Sub(l.now) - endSlack).Seconds() / 2
 		ask.Most = plan.Position(max(min(fits, float64(t.to-from)), 1))
 		t.to = min(t.to, l.batchEnd(k, from, to, ask))
 	}
@@ -244,10 +245,11 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 // askFor returns the inputs for sizing a stage's next batch at a speed.
 func (l *Ledger) askFor(k *work, speed float64) cut.Ask {
 	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: speed, Most: k.durable.Most, Shared: k.input.Shared, Costly: k.wasRecut || k.runsUsersCode()}
-	if ask.Most > 0 { // if a larger batch succeeded, one record needed the memory, not the size
+	if ask.Most > 0 { // if a larger batch succeeded, the memory problem was a record, not the size
 		ask.Most = max(ask.Most, k.durable.Largest)
 	}
-	if bySlots := speed == 0 || k.partitioned(); bySlots && ask.Costly { // or a pool's first worker takes it all
+	// Count the slots that pools will add, or a pool's first worker would get the whole stage.
+	if bySlots := speed == 0 || k.partitioned(); bySlots && ask.Costly {
 		ask.Slots = max(ask.Slots, l.expectedSlots(k))
 	}
 	return ask
@@ -277,7 +279,7 @@ func (l *Ledger) batchEnd(k *work, from, to plan.Position, ask cut.Ask) plan.Pos
 // pace is the speed of workers in a stage, in positions per second of their own time. It is 0 while unknown.
 type pace struct {
 	mean   float64
-	link   float64 // the seconds on a link that each position takes besides
+	link   float64 // additional seconds per position spent on a network link
 	worker map[plan.WorkerID]float64
 }
 
@@ -301,7 +303,7 @@ func (p *pace) learn(w *workers.Worker, positions plan.Position, took, onLink pl
 	w.Speed += smoothing * (measured/p.mean - w.Speed)
 }
 
-// guess sets the pace from a previous leader's totals or a running batch's progress.
+// guess estimates the pace from a previous leader's totals or a running batch's progress.
 func (p *pace) guess(positions float64, took time.Duration) {
 	if positions > 0 && took > 0 {
 		p.mean = positions / took.Seconds()
@@ -316,7 +318,7 @@ func (p *pace) of(w *workers.Worker) float64 {
 	return p.mean * w.Speed
 }
 
-// withLink returns a worker's pace with the time on a link.
+// withLink returns a worker's pace, including the time spent on a network link.
 func (p *pace) withLink(w *workers.Worker) float64 {
 	own := p.of(w)
 	return own / (1 + own*p.link)

@@ -16,14 +16,14 @@ import (
 // workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
 type workerLoad struct {
 	leases      []*lease
-	groups      []*group  // that the worker is a member of
+	groups      []*group  // the groups that the worker is a member of
 	due         plan.Time // the time of its next timer
 	reservation reservation
 	awaited     awaited
 	seats       []seat
-	keepers     int           // among the leases
+	keepers     int           // how many of the leases are keepers
 	idle        []idleProcess // the oldest first
-	// stalled: the worker gets no lease ahead until it has a free slot again.
+	// stalled means that no leases are queued at the worker until it has a free slot again.
 	stalled bool
 }
 
@@ -43,7 +43,8 @@ func (l *Ledger) match() {
 	l.woken = l.woken[:0]
 }
 
-// feedWoken fills the woken workers. A busy one waits until new work was offered to free slots.
+// feedWoken grants leases to the woken workers. A busy worker is served only after new work has been offered to
+// free slots.
 func (l *Ledger) feedWoken() {
 	for _, w := range l.woken {
 		for (w.Demand() != workers.Ahead || !l.newWork) && l.feed(w) {
@@ -51,7 +52,7 @@ func (l *Ledger) feedWoken() {
 	}
 }
 
-// offerRound offers a lease to each worker with demand, and asks for another round if one takes it.
+// offerRound offers a lease to each worker with demand, and schedules another round if any worker takes one.
 func (l *Ledger) offerRound() {
 	if !l.hasDemand() {
 		return
@@ -71,9 +72,9 @@ func (l *Ledger) offerRound() {
 	}
 }
 
-// feed grants a worker its next lease, and reports whether there was one. If the next batch is too
-// long to wait there, the worker gets none. Otherwise later, short batches would take every slot
-// that becomes free.
+// feed grants a worker its next lease, and reports whether it did. If the next batch is too long to be queued at a
+// busy worker, the worker gets no lease at all. Otherwise later, shorter batches would take every slot that
+// becomes free.
 func (l *Ledger) feed(w *workers.Worker) bool {
 	if w.Demand() == workers.NoDemand {
 		return false
@@ -105,8 +106,8 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 	return whole != nil
 }
 
-// choose returns the stage's first batch that fits a worker: a ready one, or else a new one. It
-// returns nil and busy if that batch lacks only a free slot.
+// choose returns the stage's first batch that fits a worker: a ready batch, or else a new one. If that batch only
+// lacks a free slot, choose returns nil and sets busy.
 func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
 	if l.lacksExecutor(k) {
 		t = k.newExecutor()
@@ -155,9 +156,9 @@ func (l *Ledger) spreads(t *task) bool {
 	return t.lone() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
 }
 
-// takesFreeSlots reports whether a batch that spreads gets all free slots of its worker. Those
-// slots make it the first to be preempted. So it gets only one once that has happened, or if it
-// can't run again while other users may come.
+// takesFreeSlots reports whether a batch that spreads gets all free slots of its worker. Holding many slots makes
+// the batch the first to be preempted. So it gets only one slot if it was preempted before, or if it can't be
+// rerun and other users may need the slots.
 func (l *Ledger) takesFreeSlots(t *task) bool {
 	mayRiskPreemption := !t.runsOnce() || l.cfg.LoneWorker
 	return l.spreads(t) && t.slots == usualSlots && mayRiskPreemption
@@ -178,8 +179,8 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 	l.grantSlots(t, w, slots)
 }
 
-// grantSlots leases a batch with some slots, or with none as a guest. Every new lease starts here; adopt
-// takes over existing leases.
+// grantSlots leases a batch with the given number of slots, which is 0 for a guest. Every new lease starts here;
+// adopt takes over existing leases.
 func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	l.lastLease++
 	k := t.work
@@ -196,8 +197,8 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	l.takeProcess(x)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
 	g.Lease.PostponesLast = l.postponesLast(x.task, w)
-	if k.commits() { // it can't be undone
-		g.After = k.basis // its effects are visible outside
+	if k.commits() { // a commit can't be undone
+		g.After = k.basis // so wait for the log: its effects are visible outside
 	}
 	if t.runsOnce() {
 		l.logStart(x)
@@ -210,8 +211,8 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	l.order(g)
 }
 
-// handOut logs that leases may reach further, half a step before a batch needs that. So the fact is
-// usually durable in time, and no grant waits for it.
+// handOut logs a HandedOut fact, which allows leases to reach further into the stage. It does so half a step
+// before a batch needs the fact. The fact is then usually durable in time, and no grant has to wait for it.
 func (l *Ledger) handOut(t *task) {
 	k := t.work
 	at, step := k.durable.HandedOut, k.durable.Step()
@@ -227,7 +228,7 @@ func (l *Ledger) handOut(t *task) {
 // handOut is a HandedOut fact of this leader.
 type handOut struct {
 	beyond plan.Position // the fact covers the positions from here
-	facts  uint64        // the number of facts, with this one
+	facts  uint64        // the number of facts up to and including this one
 }
 
 // handedOutBy returns how many facts must be durable before a lease may reach up to a position.
@@ -354,8 +355,8 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 	return d
 }
 
-// splits returns the parts of the source that a batch reads, if any. If the plan has a file list,
-// they are only the first and the last, without their sources.
+// splits returns the parts of the source that a batch reads, if any. If the plan has a file list, it returns only
+// the first and the last split, without their sources.
 func (t *task) splits() []*workpb.Split {
 	k, p := t.work, t.work.job.Plan
 	switch {

@@ -21,12 +21,12 @@ type group struct {
 	processors []string
 	needs      needs.Sum
 	planner    string            // Config.Planner
-	plans      bool              // the planner is the only member; otherwise it is no member
+	plans      bool              // if true, the planner is the only member; if false, it is not a member
 	members    []*workers.Worker // in no order
 	queues     []*queue          // non-empty ones, in no order
 	stages     int               // how many stages use the group
 	hadMember  bool
-	slots      int    // of the members that are ready
+	slots      int    // total slots of the ready members
 	slotsAt    uint64 // the cluster's version when slots was counted
 }
 
@@ -36,7 +36,8 @@ const (
 	anyProgram = program + "*"
 )
 
-// isForOthers reports whether w is a host and the group is the planner's, or the other way round.
+// isForOthers reports whether w has the wrong role for the group: w is a host and the group is for the planner, or
+// w is the planner and the group is for hosts.
 func (g *group) isForOthers(w *workers.Worker) bool {
 	return g.planner != "" && g.plans != (string(w.Worker) == g.planner)
 }

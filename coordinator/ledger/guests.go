@@ -9,14 +9,16 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// The calls of a function that mostly waits share one process on a worker, and that process takes one
-// slot. One lease, the anchor, holds the slot. While it runs, the worker gets further leases of the stage
-// as guests, which take none. When the anchor ends, the usual rules decide which job gets its slot.
+// If a function mostly waits, its calls on a worker share one process, which takes one slot. One lease, the
+// anchor, holds that slot. While the anchor runs, the worker gets further leases of the stage as guests, which
+// take no slot. When the anchor ends, the usual rules decide which job gets the slot.
 
-// callsPerAnchor is the concurrency for which a stage gets one more process, if there is another worker.
+// callsPerAnchor is the number of concurrent calls per process. A stage with a higher concurrency gets more
+// processes, if there are other workers.
 const callsPerAnchor = 64
 
-// maxSharedCalls bounds the leases of such a stage, because neither slots nor credit bound its guests.
+// maxSharedCalls limits the leases of a stage whose calls share a process. Neither slots nor credit limit its
+// guests.
 const maxSharedCalls = 10_000
 
 // shared reports whether the stage's leases on a worker share a slot.
@@ -45,7 +47,8 @@ func (t *task) mayShare() bool { return t.work.shared() && !t.wantsAll() }
 // guest reports whether the lease runs in the slot of an anchor.
 func (x *lease) guest() bool { return x.slots == 0 }
 
-// needsNoSlot reports whether the stage has enough anchors for a task, so that it needs none on w.
+// needsNoSlot reports whether the stage already has enough anchors for a task, so that the task needs no slot on
+// w.
 func (l *Ledger) needsNoSlot(t *task, w *workers.Worker) bool {
 	if !t.mayShare() {
 		return false
@@ -90,7 +93,7 @@ func (l *Ledger) removeAnchor(x *lease) {
 	l.newWork = true
 }
 
-// inviteGuests grants guests to the anchors in turn, until each stage has its concurrency.
+// inviteGuests grants guest leases to the anchors in turn, until each stage reaches its concurrency.
 func (l *Ledger) inviteGuests() {
 	for _, k := range l.anchored {
 		for refused := 0; refused < len(k.anchors) && k.job.queue != nil; refused++ {

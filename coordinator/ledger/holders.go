@@ -10,18 +10,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Only a reader finds out that an output is lost. It tries the output's holder, and then the store. If both fail,
-// the job waits while the holder hands its outputs over to the store, or turns out to be gone. An output that
-// is still missing after that is lost, and the job starts again. None of this is logged but the restart: under a
-// new leader, the reader just fails once more.
+// A lost output is discovered only by its reader, which tries the output's holder and then the store. If both
+// fail, the job waits until the holder has handed its outputs over to the store, or turns out to be gone. An
+// output that is still missing after that is lost, and the job starts again. Only the restart is logged: after a
+// failover, the reader simply fails once more.
 
-// handOver is the request that a holder moves a job's outputs to the store.
+// handOver is a request for a holder to move a job's outputs to the store.
 type handOver struct {
 	worker  plan.WorkerID
-	reader  plan.WorkerID  // that has missed an output
-	session plan.SessionID // that has got the order; 0 for none
+	reader  plan.WorkerID  // the worker that could not fetch an output
+	session plan.SessionID // the session that was sent the order; 0 for none
 	over    bool           // the holder has answered, or is gone
-	lease   uint64         // the number of the last lease before that
+	lease   uint64         // the last lease number when over was set
 }
 
 // handOverOf returns the request to a holder, or nil.
@@ -41,7 +41,8 @@ func (j *job) findHandOver(match func(*handOver) bool) *handOver {
 	return nil
 }
 
-// holdersUnreachable handles an attempt that has missed an output. No worker is blamed, and no retry is spent.
+// holdersUnreachable handles an attempt that could not fetch an output. No worker is blamed, and no retry is
+// spent.
 func (l *Ledger) holdersUnreachable(x *lease, o *workpb.Outcome) {
 	j, missed := x.task.work.job, plan.WorkerID(o.UnreachableHolders[0])
 	holders := j.Holders()
@@ -49,7 +50,7 @@ func (l *Ledger) holdersUnreachable(x *lease, o *workpb.Outcome) {
 		l.restart(x, o, &facts.JobRestarted{LostHolder: string(missed)})
 		return
 	}
-	wasWaiting := j.awaitedHolder() != nil // then its timer runs
+	wasWaiting := j.awaitedHolder() != nil // if so, a timer is already set
 	for _, name := range o.UnreachableHolders {
 		if worker := plan.WorkerID(name); holders[worker] && j.handOverOf(worker) == nil {
 			j.handOvers = append(j.handOvers, &handOver{worker: worker, reader: x.worker.Worker})
@@ -66,8 +67,8 @@ func (l *Ledger) cameAfter(x *lease, h *handOver) bool {
 	return h.over && x.fence.Term == l.term && x.fence.Lease > h.lease
 }
 
-// askHolders sends the requests that a job waits for, and gives up the holders that are dead, or silent for as
-// long as a lease lasts. It runs again until the wait is over, because an order is lost with its session.
+// askHolders sends the hand-over requests that a job waits for. It gives up on holders that are dead, or have been
+// silent for one lease time. It repeats until the wait is over, because an order is lost when its session breaks.
 func (l *Ledger) askHolders(j *job) {
 	for _, h := range j.handOvers {
 		switch w := l.fleet.Get(h.worker); {

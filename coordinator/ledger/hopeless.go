@@ -22,7 +22,7 @@ func (l *Ledger) checkRunnableLater(j *job) {
 // runnableDue fails a job that no worker could run for WaitForWorker.
 func (l *Ledger) runnableDue(j *job) {
 	reasons := l.Hopeless(j.ID)
-	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0 // a cluster may still be started
+	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0 // workers may still be started later
 	if reasons == nil || unstarted || l.fitPool(l.next(l.neediest(j))) != nil {
 		j.runnableAt = l.now
 	}

@@ -8,31 +8,31 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A stage of a pipeline often waits for records. If any free slot got its next batch, every worker would load its
-// model. So a stage with a concurrency waits a while for the workers that have its processes (delay scheduling:
-// M. Zaharia et al., EuroSys 2010).
+// A stage of a pipeline often waits for records. If its next batch went to any free slot, every worker would end
+// up loading the stage's model. So a stage with a concurrency limit waits a while for the workers that already run
+// its processes (delay scheduling: M. Zaharia et al., EuroSys 2010).
 
-// A batch waits for hostWait, or as long as a load takes. It waits up to ownHostWait while its own job keeps such a
-// worker busy.
+// A batch waits for such a worker for hostWait, or for as long as loading the function takes. It waits up to
+// ownHostWait if its own job is what keeps the worker busy.
 const hostWait, ownHostWait = 5 * time.Second, time.Minute
 
 // hosts describes the workers that have loaded a stage's function.
 type hosts struct {
-	most      map[plan.WorkerID]int // the most leases that each has had at once
+	most      map[plan.WorkerID]int // the peak number of leases on each worker
 	processes int                   // the sum of most
-	loading   time.Duration         // the longest start of a process
+	loading   time.Duration         // the longest time that a process took to start
 	offeredAt plan.Time             // when the wait began
 	hostsOnly plan.Time             // until then, no further process starts
-	hasTimer  bool                  // for hostsOnly
+	hasTimer  bool                  // a timer is set for hostsOnly
 }
 
-// keepsHosts reports whether that rule holds for the stage.
+// keepsHosts reports whether delay scheduling applies to the stage.
 func (l *Ledger) keepsHosts(k *work) bool {
 	hasFewProcesses := k.needs.Warm > 0 && k.mostSlots() > 0
 	return !l.cfg.OneWorker && k.inPipeline() && hasFewProcesses
 }
 
-// awaitHosts begins the wait of a stage that has got a batch to lease.
+// awaitHosts starts the delay for a stage that now has a batch to lease.
 func (l *Ledger) awaitHosts(k *work) {
 	k.flow.offeredAt = l.now
 	if k.flow.hostsOnly = l.now.Add(max(hostWait, min(k.flow.loading, maxSlice))); !k.flow.hasTimer {
@@ -56,12 +56,13 @@ func (l *Ledger) hostsDue(k *work) {
 	}
 }
 
-// lendsSlot reports whether a worker runs another stage of the job beside an idle process of this one.
+// lendsSlot reports whether some worker has an idle process of this stage while it runs another stage of the same
+// job.
 func (l *Ledger) lendsSlot(k *work) bool {
 	return slices.ContainsFunc(k.group.members, func(w *workers.Worker) bool { return l.hasIdleProcess(k, w) && l.runsOn(k.job, w) })
 }
 
-// hasIdleProcess reports whether a worker has loaded the stage's function more often than it has leases for it.
+// hasIdleProcess reports whether a worker has more processes for the stage than it has leases of the stage.
 func (l *Ledger) hasIdleProcess(k *work, w *workers.Worker) bool {
 	most := k.flow.most[w.Worker]
 	return most > 0 && l.leasesOn(k, w) < most
@@ -75,7 +76,7 @@ func (l *Ledger) wouldLoadAgain(k *work, w *workers.Worker) bool {
 	return k.flow.processes >= k.mostSlots()
 }
 
-// noteHost follows a new lease on a worker.
+// noteHost updates the stage's process count after a new lease on a worker.
 func (l *Ledger) noteHost(k *work, w *workers.Worker) {
 	if l.keepsHosts(k) && l.leasesOn(k, w) > k.flow.most[w.Worker] {
 		k.flow.most[w.Worker]++

@@ -23,14 +23,14 @@ import (
 // job is the leader's volatile state of a live job.
 type job struct {
 	*state.Job
-	works         []*work // of the open stages, the oldest first; never empty
+	works         []*work // one per open stage, oldest first; never empty
 	user          *user
 	share         *share
 	queue         *queue  // nil while the job has nothing to lease
-	index         int     // in queue
-	virtualTime   float64 // the work granted so far, divided by weight; in the cache line of share and index
-	leases        int     // active ones
-	running       int     // slots of the leases that don't wait at their worker
+	index         int     // the job's index in queue
+	virtualTime   float64 // work granted so far, divided by weight; in one cache line with share and index
+	leases        int     // number of active leases
+	running       int     // slots of the leases that are not queued at their worker
 	batches       uint32  // the last batch number
 	wasted        int64
 	lettersPacked plan.Position // dead letters up to here are being packed
@@ -38,22 +38,22 @@ type job struct {
 	timeLogged    plan.Time     // when time was last logged
 	idle          time.Duration // the ledger's idle time at that moment
 	sent          plan.Position // a read-once result is sent up to here
-	retained      plan.Position // and its outputs are retained in piles up to here
+	retained      plan.Position // its outputs are retained in piles up to here
 
 	weight       int64     // in thousandths
 	pendingCost  int64     // the estimated cost of its active leases, in nanoseconds
 	waitingSince plan.Time // when it was last queued or got a lease
 
-	reserved *workers.Worker // runs empty for a batch that needs a whole worker
+	reserved *workers.Worker // being emptied for a batch that needs a whole worker
 	limits   jobspec.StepLimits
-	rates    []rate // one for each of limits
+	rates    []rate // one for each entry of limits
 	cutOff   why.CutOff
 	failing  *failing // may be nil
 	hosts    map[stageOnHost]*hostRecord
-	doubt    *doubt // about the host on which it failed before its retry; may be nil
+	doubt    *doubt // about the host on which the job failed before its retry; may be nil
 	watched  bool   // see watchDoubts
 
-	handOvers []*handOver // of the holders that a reader could not reach
+	handOvers []*handOver // requests to the holders that a reader could not reach
 
 	arriving   plan.Time // when its client last uploaded
 	runnableAt plan.Time // when a worker last ran it, or could have
@@ -67,25 +67,25 @@ type job struct {
 // work is the unfinished part of an open stage. Each position is done, in a task, or free.
 type work struct {
 	job        *job
-	stage      int  // of its ranges
-	opens      int  // the open stage: the same, or the reader of the outputs that it merges
+	stage      int  // the stage number in its ranges
+	opens      int  // the open stage; for a merge, the stage that will read the merged outputs
 	offered    bool // it had a batch to lease at the last requeue
-	leases     int  // active ones
+	leases     int  // number of active leases
 	role       role
 	group      *group
-	needs      needs.Sum // of each lease
+	needs      needs.Sum // the resources that each lease needs
 	durable    *state.Stage
 	plan       *workpb.StagePlan // nil for planning
 	steps      []*workpb.Step    // its programs and functions
-	limits     *pb.StepLimits    // of its batches
-	layout     *cut.Layout       // of a stage whose positions locate records
+	limits     *pb.StepLimits    // the limits of its batches
+	layout     *cut.Layout       // set if the stage's positions locate records
 	reads      []*workpb.Read
 	input      cut.Exchange           // the sizes of the reads
-	numbered   cut.Spans[*state.Span] // the outputs that a stage over records reads, by its positions
+	numbered   cut.Spans[*state.Span] // the inputs of a stage over records, by position
 	free       cut.Set                // positions that are not cut yet
 	tasks      cut.Spans[*task]
 	duplicates []*lease // leases whose ranges other tasks also process
-	raced      cut.Set  // ranges that have had speculative execution, which happens once
+	raced      cut.Set  // ranges that were already raced; a range is raced only once
 	ready      []*task  // the tasks in taskReady, by position
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
@@ -103,22 +103,22 @@ type work struct {
 	callPace      cut.CallPace
 	releasedAt    plan.Time    // when a lease last released positions
 	called        cut.Set      // positions that the user's code has seen in attempts that don't count
-	firstBad      *task        // the first record that fails the job unless a LIMIT ends it before; may be nil
+	firstBad      *task        // the first bad record that fails the job unless a LIMIT is reached first; or nil
 	failedRun     *facts.Fault // describes the first failed run that this leader has seen; may be nil
-	anchors       []*lease     // the next one to get a guest first
+	anchors       []*lease     // the first anchor gets the next guest
 	breaker       breaker
 	fullDisk      fullDisk
 	doubt         *doubt     // about a host that fails all its batches; may be nil
 	hasGoodHost   bool       // a batch has succeeded under this leader, and not only by skipping its runs
 	suspects      bool       // a task may be a suspect
-	recent        [2]success // of two different workers, the latest first
+	recent        [2]success // the latest successes of two different workers, newest first
 	status        string     // of a stream, as last reported by any of its leases
 
 	stream    *pb.StreamStatus // see noteStream
 	executors executors
 	flow      flow
 
-	takesAtLeast time.Duration  // the longest of its tasks
+	takesAtLeast time.Duration  // the highest takesAtLeast of its tasks
 	worked       time.Duration  // the time of the batches that finished under this leader
 	onSharedLink time.Duration  // the part of worked that more workers can't shorten
 	permits      map[uint32]int // the calls that this leader has permitted, by step
@@ -139,11 +139,11 @@ type lease struct {
 	granted       plan.Time
 	slots         int
 	gpus          needs.Devices
-	sliceEnd      plan.Time            // of its warm process; 0 for a new process
+	sliceEnd      plan.Time            // when its warm process's time slice ends; 0 for a new process
 	cost          int64                // the estimate charged to its job, in nanoseconds
 	limit         time.Duration        // its time limit; 0 for none
 	callFor       time.Duration        // see Lease.call_for
-	running       bool                 // it has a slot, going by the grant order
+	running       bool                 // it has a slot, judging by the grant order
 	began         plan.Time            // when it got the slot
 	started       bool                 // the worker has reported its start
 	alone         bool                 // its batch is isolated, and the worker has had no other lease since its start
@@ -156,7 +156,7 @@ type lease struct {
 	ownAtProgress time.Duration        // its ownTime at that report
 	link          linkReport
 	recallAt      plan.Time // when it may next be recalled
-	readopted     bool      // it had ended in this term, so its failure is counted already
+	readopted     bool      // it had already ended in this term, so its failure is counted
 
 	attempt   chronicle.Attempt
 	ranUnseen bool            // it was adopted while running, and has not reported since
@@ -209,7 +209,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	case stage == 0: // planning has no inputs
 	case len(merges) > 0:
 		k.stage, k.role, k.durable, k.plan = from, roleMerge, j.Stages[from], j.StagePlan(from)
-		k.reads = plan.Reads(j.Plan, stage) // only to pack them
+		k.reads = plan.Reads(j.Plan, stage) // needed only for packing the inputs
 	default:
 		l.measureInputs(k)
 		k.needs = needs.Of(k.plan)
@@ -291,7 +291,7 @@ func (l *Ledger) requeue(j *job) {
 	}
 	l.meterWait(j)
 	mayLease := ready && !j.user.full()
-	if j.reserved != nil && (!mayLease || !l.needsAll(j, j.reserved)) { // the worker would run empty for nothing
+	if j.reserved != nil && (!mayLease || !l.needsAll(j, j.reserved)) { // don't empty the worker for nothing
 		l.unreserve(j)
 	}
 }
@@ -359,21 +359,21 @@ func (l *Ledger) resumable(j *job) bool {
 	switch {
 	case j.Consumed():
 		return false
-	case j.PlanOnly: // it has no batches
+	case j.PlanOnly: // a plan-only job has no batches
 		return false
-	case j.oldest().endless(): // a stream's plan has its start and its types
+	case j.oldest().endless(): // a stream needs its plan, which has its start and its types
 		return j.Plan != nil
-	case j.Settings.Earlier != 0 && j.Plan == nil: // its retry would drop the progress of that job
+	case j.Settings.Earlier != 0 && j.Plan == nil: // a retry would drop the earlier job's progress
 		return false
-	case j.Uploading && j.Reopened == 0: // only the same submission can bring the files
+	case j.Uploading && j.Reopened == 0: // only repeating the submission can supply the files
 		key := l.state.Key(j.Settings.User, j.Key)
 		return key != nil && !key.Temporary && !j.Settings.Stream
-	case j.Sending(): // even a retry of dead letters can't take its messages back
+	case j.Sending(): // sent messages can't be undone, even in a retry of dead letters
 		return true
-	case j.Before != nil: // it returns to its earlier result
+	case j.Before != nil: // a failed retry of dead letters reverts to the earlier result
 		return false
 	}
-	return j.oldest().role != rolePlace // that step follows a listing of the output folder, which would be stale by then
+	return j.oldest().role != rolePlace // placing relies on a listing of the output folder, which would be stale
 }
 
 // suspends reports whether a retry of dead letters keeps its progress if it fails now.
@@ -389,8 +389,8 @@ func (j *job) suspends(why *facts.Fault) bool {
 	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, plan.RunsUsersCode)
 }
 
-// endInterrupted ends a job that an earlier process of a lone worker has left running. A retry continues it,
-// which may change it before any batch runs.
+// endInterrupted ends a job that an earlier process of a lone worker left running. A retry then continues the job,
+// and can change it before any batch runs.
 func (l *Ledger) endInterrupted(j *job) {
 	hasStarted := func(k *work) bool { return k.runsOnce() && len(k.durable.Started.List)+len(k.durable.Failed.List) > 0 }
 	switch {

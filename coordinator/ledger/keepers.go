@@ -8,14 +8,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A stream's keeper is a chain of leases, each of which ends with a checkpoint. No result comes between
-// two of them. So the next lease gets the slots of the last one, without waiting for its job's turn.
+// A stream's keeper is a chain of leases, each of which ends with a checkpoint. The stream produces no results
+// between two leases. So the next lease inherits the slots of the previous lease, without waiting for its job's
+// turn.
 
-// keeperWait is how many times longer than PreemptAfter a user waits for a keeper's slot, so that
-// batches are preempted first.
+// keeperWait multiplies PreemptAfter for a keeper's slot, so that ordinary batches are preempted before keepers.
 const keeperWait = 2
 
-// seat is the slots that a worker holds for a stream's next keeper lease, until the worker is fed.
+// seat is a set of slots that a worker reserves for a stream's next keeper lease. It lasts until the worker is
+// next offered leases.
 type seat struct {
 	job   *job
 	slots int
@@ -29,8 +30,9 @@ func (k *work) keeper() *lease {
 	return k.tasks.List[0].Value.lease
 }
 
-// leavesSeat reports whether the slots of a successful lease go to its job's keeper. The job that replaces a
-// stream may have been planned in that stream's slot.
+// leavesSeat reports whether the slots of a successful lease are reserved for its job's keeper. This is also true
+// for the planning lease of a job that replaces a stream, because the planning may have run in the old stream's
+// slot.
 func (x *lease) leavesSeat() bool {
 	return x.keeps() || x.kind == plan.KindPlan && x.task.work.job.Settings.Replaces != 0
 }
@@ -49,7 +51,8 @@ func (l *Ledger) nextKeeper(j *job) *task {
 	return nil
 }
 
-// fillSeat grants a lease for one of the seats of a worker with credit, and reports whether it did.
+// fillSeat grants a keeper lease for one of a worker's seats, and reports whether it did. The worker must have
+// credit.
 func (l *Ledger) fillSeat(w *workers.Worker) bool {
 	for h := l.loads[w]; len(h.seats) > 0; {
 		s := h.seats[0]
@@ -91,13 +94,13 @@ func (l *Ledger) unseatedBy(stream *job, w *workers.Worker) *task {
 	return nil
 }
 
-// unseats reports whether a queued job goes before a stream's keeper.
+// unseats reports whether a queued job takes precedence over a stream's keeper.
 func (l *Ledger) unseats(j, stream *job) bool {
 	usable := func(x *lease) bool { return j.queue.group.missing(x.worker).Kind == why.Nothing }
 	switch {
 	case plan.JobID(j.Settings.Replaces) == stream.ID:
 		return j.leases == 0
-	case slices.ContainsFunc(stream.oldest().executors.leases, usable): // they yield first
+	case slices.ContainsFunc(stream.oldest().executors.leases, usable): // the stream's executors are preempted first
 		return false
 	case j.share.priority != stream.share.priority:
 		return j.share.priority > stream.share.priority
@@ -105,7 +108,7 @@ func (l *Ledger) unseats(j, stream *job) bool {
 	return j.user.running < stream.user.running && l.now.Sub(j.waitingSince) >= keeperWait*l.cfg.PreemptAfter
 }
 
-// starves reports whether keepers have all slots of a worker, and a batch has no right to any of them.
+// starves reports whether keepers occupy all slots of a worker, and the batch can't displace any of them.
 func (l *Ledger) starves(t *task, w *workers.Worker) bool {
 	j := t.work.job
 	yields := func(x *lease) bool {
@@ -115,10 +118,10 @@ func (l *Ledger) starves(t *task, w *workers.Worker) bool {
 	return w.Taken >= w.Slots && !l.occupied(w) && !slices.ContainsFunc(l.loads[w].leases, yields)
 }
 
-// seatKeepers handles the streams that have executors and no keeper. A keeper that has found no free slot
-// gets that of an executor.
+// seatKeepers handles the streams that have executors but no keeper. If a keeper has found no free slot, it takes
+// an executor's slot.
 func (l *Ledger) seatKeepers() {
-	for i := len(l.executing) - 1; i >= 0; i-- { // a stream may leave the list
+	for i := len(l.executing) - 1; i >= 0; i-- { // iterate backwards, because a stream may leave the list
 		switch k := l.executing[i]; {
 		case k.keeper() != nil:
 		case k.job.Paused:

@@ -40,15 +40,15 @@ func (l *Ledger) keyExpires(k *state.Key) plan.Time {
 	return k.Gone.Add(l.cfg.KeepKey)
 }
 
-// pruneKeys drops keys of forgotten jobs when there are more than MaxKeys. Temporary keys go first.
-// Then the user with the most keys loses the oldest, so that one user can't push out another's.
+// pruneKeys drops keys of forgotten jobs when there are more than MaxKeys. It drops temporary keys first. It then
+// drops the oldest keys of the user with the most keys, so that one user can't push out another user's keys.
 func (l *Ledger) pruneKeys() {
 	if len(l.state.Keys)-len(l.state.Jobs) <= l.cfg.MaxKeys { // a kept job has at most one key
 		return
 	}
 	type ranked struct {
 		key   *state.Key
-		newer int // the user's keys of the same kind that are newer
+		newer int // how many newer keys of the same kind the user has
 	}
 	var temporary, chosen []ranked
 	temporaryOf, chosenOf := map[string]int{}, map[string]int{}

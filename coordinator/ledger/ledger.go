@@ -33,7 +33,7 @@ type Ledger struct {
 	newWork bool              // a batch may have become available to any worker
 	awaited map[plan.WorkerID]bool
 	awaitBy plan.Time             // the end of the grace period for awaited
-	starts  []*facts.RangeStarted // of earlier leaders, until the grace period ends
+	starts  []*facts.RangeStarted // starts logged by earlier leaders; kept until the grace period ends
 	pools   []*pool               // in the order of plainerFirst
 	samples []*workers.Worker     // the latest worker with each set of labels, the oldest first
 
@@ -50,7 +50,7 @@ type Ledger struct {
 	lastGrant  plan.Time
 	lastLease  uint64 // the number of the last lease
 
-	findings map[plan.JobID]slow.Findings // of finished stages, until their job is forgotten
+	findings map[plan.JobID]slow.Findings // from finished stages; kept until the job is forgotten
 
 	timers   timers
 	expiry   plan.Time // the time of the next expiryDue
@@ -65,7 +65,7 @@ type Ledger struct {
 
 // Decision is the result of a step. It is valid until the next step.
 type Decision struct {
-	// Orders are carried out at once. If one is lost, its worker's next attach repairs that.
+	// Orders are carried out at once. If an order is lost, the worker's next attach makes up for it.
 	Orders []Order
 	// Facts go to the log, in order. They are already applied.
 	Facts []state.Fact
@@ -78,8 +78,8 @@ type Decision struct {
 	Wake plan.Time
 }
 
-// New returns the ledger for a leader's new term, which begins at a time on the wall clock. It panics
-// if the term is not higher than all earlier ones.
+// New returns the ledger for a leader's new term, which begins at the wall-clock time wall. It panics if the term
+// is not higher than all earlier terms.
 func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.Time) *Ledger {
 	if term <= s.Term() {
 		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.Term()))
@@ -93,7 +93,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	}
 	l.timers.less, l.candidates.less = timer.before, l.servedBefore
 	for _, id := range s.Workers {
-		if cfg.LoneWorker { // the earlier process has taken its worker and its hosts with it
+		if cfg.LoneWorker { // the previous process's worker and hosts ended with it
 			break
 		}
 		l.fleet.Expect(id, at)
@@ -115,7 +115,8 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	if len(l.awaited) > 0 {
 		l.schedule(l.awaitBy, l.endGrace)
 	}
-	l.record(&facts.TermBegan{Term: uint64(term)}) // late, so that the leases of existing jobs don't depend on it
+	// Record this late, so that the leases of existing jobs don't depend on it.
+	l.record(&facts.TermBegan{Term: uint64(term)})
 	l.closeOldReaders()
 	if cfg.LoneWorker {
 		for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
@@ -129,14 +130,14 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	return l
 }
 
-// Now is the time of the last step. Before the first step it is the time from which the shell must
-// count, which may differ from the wall clock's.
+// Now returns the time of the last step. Before the first step, it returns the start time from which the shell
+// must count, which may differ from the wall clock.
 func (l *Ledger) Now() plan.Time { return l.now }
 
 // State returns the durable state. The caller must not change it.
 func (l *Ledger) State() *state.State { return l.state }
 
-// Step handles an event at a time, with a fresh random seed, and returns what to do.
+// Step handles an event at the given time, with a fresh random seed, and returns what the shell must do.
 func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	l.begin(at, seed)
 	l.fireTimers()
@@ -153,7 +154,8 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 func (l *Ledger) begin(at plan.Time, seed uint64) {
 	clear(l.decision.Orders)
 	clear(l.decision.Promises)
-	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: append(l.decision.Promises[:0], l.initial.Promises...), Facts: l.initial.Facts} // the log still uses the previous Facts slice
+	// Reuse the slices, except for Facts, which the log still uses.
+	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: append(l.decision.Promises[:0], l.initial.Promises...), Facts: l.initial.Facts}
 	l.initial, l.changed = Decision{}, 0
 	if wake := max(l.timers.next(), l.now); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill { // a timer may be set in the past
 		l.resumedAt = at // the workers' heartbeats are still unread

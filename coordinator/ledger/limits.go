@@ -13,14 +13,15 @@ import (
 // anyConcurrency is more than the slots of any worker.
 const anyConcurrency = 1 << 16
 
-// limitsOf returns the limits of a stage's batches. Steps that share their batches get the lowest concurrency among
-// them, except on the only worker: its own count of each step is exact.
+// limitsOf returns the limits of a stage's batches. If several steps run in the same batches, the lowest of their
+// concurrencies applies. The exception is a cluster with only one worker, where the worker can enforce each step's
+// concurrency exactly.
 func (l *Ledger) limitsOf(k *work) *pb.StepLimits {
 	all := k.job.limits
 	limits := all.OfBatches(k.plan)
 	switch {
 	case !l.cfg.OneWorker || !all.Uneven(k.plan):
-	case k.plan.GetCalls().GetShared(): // slots don't bound its leases
+	case k.plan.GetCalls().GetShared(): // guests take no slots, so its leases need this limit
 		limits.Concurrency = all.OfCalls(k.plan).Concurrency
 	default:
 		limits.Concurrency = anyConcurrency
@@ -45,8 +46,8 @@ func (k *work) full() bool {
 	return limit > 0 && k.countedLeases() >= limit
 }
 
-// fillsCores reports whether a stage without a concurrency has a lease for each core of a worker. The worker has
-// added its other slots for the concurrency of another step.
+// fillsCores reports whether a stage without a concurrency limit already uses as many slots on a worker as the
+// worker has cores. The worker added its remaining slots only for the concurrency of another step.
 func (l *Ledger) fillsCores(k *work, w *workers.Worker) bool {
 	hasAddedSlots := w.Cores > 0 && w.Cores < w.Slots
 	if !hasAddedSlots || k.concurrency() > 0 || k.needs.GPUs > 0 {

@@ -8,11 +8,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Workers report how long a network link has held up each attempt. That time says nothing about a batch or
-// its worker, and a smaller batch or a second attempt would only send more bytes. So sizes, races and recuts
-// go by an attempt's own time, which is the rest.
+// Workers report how long each attempt has waited for a network link. That time says nothing about the batch or
+// its worker, and a smaller batch or a second attempt would only send more bytes. So batch sizes, speculation and
+// recuts are based on an attempt's own time: its total time minus the link time.
 
-// linkDivisor says when a job's links matter: once one has held up a tenth of an attempt's time.
+// linkDivisor sets the threshold for job.linksMatter: an attempt has spent a tenth of its time waiting for a link.
 const linkDivisor = 10
 
 // linkReport is the latest report about a lease's link.
@@ -21,7 +21,7 @@ type linkReport struct {
 	at   plan.Time
 }
 
-// noteLink keeps a report about the link of a lease that has run for some time.
+// noteLink stores the link report of a lease that has run for the duration ran.
 func (l *Ledger) noteLink(x *lease, wait *workpb.LinkWait, ran time.Duration) {
 	x.link = linkReport{wait, l.now}
 	if waited := linkTime(wait); waited > 0 && waited >= ran/linkDivisor {
@@ -39,8 +39,8 @@ func sharedLinkTime(wait *workpb.LinkWait) time.Duration {
 	return 0
 }
 
-// heldUp returns the part of a lease's age that may have gone to a link. If the job's links matter, that includes
-// the time since the latest report, until the next one is overdue.
+// heldUp returns how much of a lease's age may have been spent waiting for a link. If the job's links matter, this
+// includes the time since the latest report, up to two heartbeats.
 func (x *lease) heldUp(at plan.Time) time.Duration {
 	held := linkTime(x.link.wait)
 	if x.task.work.job.linksMatter {
@@ -49,9 +49,9 @@ func (x *lease) heldUp(at plan.Time) time.Duration {
 	return min(held, x.age(at))
 }
 
-// ownTime returns the time since a lease's grant, without the time that may have gone to a link.
+// ownTime returns the time since a lease's grant, minus the time that it may have spent waiting for a link.
 func (x *lease) ownTime(at plan.Time) time.Duration {
-	if x.task.work.job.linksMatter { // a link may also have held up the lease before it in the slot
+	if x.task.work.job.linksMatter { // count from the start: a link may have delayed the slot's previous lease
 		return x.age(at) - x.heldUp(at)
 	}
 	return at.Sub(x.granted) - x.heldUp(at)

@@ -7,10 +7,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A merge replaces neighbouring outputs by one, in one fact. A stage's merges run in rounds, each for one
-// stage that it reads, and all end before its first batch starts.
+// A merge replaces neighbouring outputs with a single output, in one fact. Before a stage starts its first batch,
+// its inputs are merged in rounds. Each round merges the outputs of one stage that it reads.
 
-// merges returns the next round of merges for a stage: an earlier stage, and some ranges of it.
+// merges returns the next round of merges for a stage: the earlier stage whose outputs to merge, and the ranges to
+// merge.
 func (l *Ledger) merges(k *work) (from int, runs [][2]plan.Position) {
 	if !k.partitioned() {
 		return k.stage - 1, l.rangesToCombine(k)
@@ -42,16 +43,17 @@ func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	return slices.Compact(stages)
 }
 
-// numbersRecordsOf reports whether a stage's records are the positions of another, so that their order must stay.
+// numbersRecordsOf reports whether another stage uses this stage's records as its positions. If so, the order of
+// the records must not change.
 func (j *job) numbersRecordsOf(stage uint32) bool {
 	return slices.ContainsFunc(j.Plan.Stages, func(s *workpb.StagePlan) bool {
 		return plan.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
 	})
 }
 
-// dropsMerged reports whether each merge deletes its inputs at once. An exchange would otherwise take twice
-// its space, and dropReleased doesn't know their names in a stage that may run again. A retry of dead letters
-// keeps them, because it may be undone.
+// dropsMerged reports whether each merge deletes its inputs at once. This is done for an exchange, which would
+// otherwise take twice the space. It is also done in a stage that may run again, where dropReleased doesn't know
+// the inputs' names. A retry of dead letters keeps an exchange's inputs, because the retry may be undone.
 func (k *work) dropsMerged() bool {
 	isExchange := plan.Keyed(k.plan) && k.job.Before == nil
 	return k.role == roleMerge && (isExchange || k.job.Rewrites(k.stage))
@@ -67,9 +69,9 @@ func (l *Ledger) rangesToCombine(k *work) (runs [][2]plan.Position) {
 	if k.job.StagePlan(k.stage-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
 		return nil
 	}
-	large := before.Bytes / int64(l.cfg.MergeFanIn) // a merge would only copy a larger output
+	large := before.Bytes / int64(l.cfg.MergeFanIn) // merging a larger output would only copy it
 	list := before.Done.List
-	joins := func(first, next int) bool { // a retry must still be able to undo the set-aside ranges
+	joins := func(first, next int) bool { // don't merge across set-aside ranges, which a retry may undo
 		return list[next].Value.GetBytes() <= large && !before.Aside.Overlaps(list[first].From, list[next].To)
 	}
 	for i := 0; i < len(list); {

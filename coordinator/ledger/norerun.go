@@ -12,9 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// With --retries 0, a user's program is not started twice on the same batch. Every way to
-// another attempt leads through makeReady, which passes such a batch to abandon instead. Each start is in
-// the log before its grant leaves, so this also holds if the leader and the worker are lost together.
+// With --retries 0, a user's program is never started twice on the same batch. Every new attempt goes through
+// makeReady, which passes such a batch to abandon instead. Each start is logged before its grant is sent, so the
+// guarantee holds even if the leader and the worker are lost together.
 
 const noSecondAttempt = "a batch was interrupted, and --retries 0 forbids a second attempt"
 
@@ -42,8 +42,8 @@ func (l *Ledger) interrupt(t *task, worker plan.WorkerID, reason string) {
 	l.makeReady(t)
 }
 
-// abandon decides about a batch that has had its only attempt. After an interruption the job
-// fails only when its other batches are finished, so that those are not interrupted too.
+// abandon handles a batch that has used its only attempt. If that attempt was interrupted, the job fails only
+// after its other batches have finished, so that they are not interrupted too.
 func (l *Ledger) abandon(t *task) {
 	j, interrupted := t.work.job, t.lastErr.class == plan.ClassExpired
 	switch {
@@ -86,8 +86,9 @@ func (l *Ledger) unreported(s *facts.RangeStarted) bool {
 	return x != nil && x.Value == s
 }
 
-// settleStarts looks at the inherited starts of a worker that attaches. A finished lease is adopted, so
-// that its failure counts. If the same process doesn't know a lease, its grant has never arrived.
+// settleStarts resolves the inherited starts of a worker that attaches. A lease that has finished is adopted, so
+// that its failure counts. If the worker is still the same process but doesn't know the lease, the grant never
+// arrived, and the start is cancelled.
 func (l *Ledger) settleStarts(w *workers.Worker, e WorkerAttached) {
 	for _, s := range l.starts {
 		if plan.WorkerID(s.Worker) != w.Worker || !l.unreported(s) {
@@ -103,7 +104,7 @@ func (l *Ledger) settleStarts(w *workers.Worker, e WorkerAttached) {
 	}
 }
 
-// interruptUnreported gives up the inherited starts that no worker has reported.
+// interruptUnreported treats the inherited starts that no worker has reported as interrupted attempts.
 func (l *Ledger) interruptUnreported() {
 	for _, s := range l.starts {
 		if !l.unreported(s) {

@@ -34,8 +34,9 @@ type (
 		Session  plan.SessionID
 		Sequence uint64
 	}
-	// Grant gives a lease to a worker once the first After facts are durable. Usually they already
-	// are. The shell may set the lease's own fields and its seal; the other messages in it are shared.
+	// Grant gives a lease to a worker once the number of durable facts reaches After, which is usually true
+	// already. The shell may set the lease's top-level fields and its seal. The messages nested in the lease are
+	// shared, and must not be changed.
 	Grant struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -50,8 +51,8 @@ type (
 		IfWaiting bool
 		Reason    string
 	}
-	// Acknowledge lets a worker forget an outcome. If Refused has a reason, the outcome doesn't
-	// count and its output is unused.
+	// Acknowledge lets a worker forget an outcome. If Refused is not empty, the outcome doesn't count and its
+	// output is unused.
 	Acknowledge struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -98,7 +99,7 @@ type Answer struct {
 	Job plan.JobID
 	// Existed: the submission's key was known.
 	Existed bool
-	// Differences are the options in which a submission differs from the job of its key.
+	// Differences lists the options in which a submission differs from the existing job with the same key.
 	Differences []string
 }
 
@@ -117,9 +118,9 @@ const (
 	AnswerNothing                     // the job has nothing to retry
 	AnswerHeavy                       // live and kept jobs take too much memory
 	AnswerPlacing                     // the job's files are being put in place
-	AnswerKept                        // too many jobs have a keep time of their own
+	AnswerKept                        // too many jobs set their own keep time
 	AnswerStale                       // a later job has written the job's output
-	AnswerBusy                        // the answer's job is live, and uses the same bookmark
+	AnswerBusy                        // Answer.Job is live, and uses the same bookmark
 )
 
 // Orders for the store, and for workers that keep data of a job.
@@ -141,7 +142,7 @@ type (
 		Worker  plan.WorkerID
 		Objects []string
 	}
-	// StageEnded announces that a job has left a stage with warm processes. Workers end them.
+	// StageEnded announces the end of a stage that has warm processes. Workers then stop those processes.
 	StageEnded struct {
 		Job   plan.JobID
 		Stage int

@@ -19,7 +19,7 @@ import (
 func (l *Ledger) outcomesReported(e OutcomesReported) {
 	w := l.fleet.Of(e.Worker, e.Session)
 	if w == nil {
-		return // the worker repeats them when it attaches
+		return // the worker repeats the outcomes when it attaches
 	}
 	l.fleet.Hear(w, l.now)
 	for _, o := range e.Outcomes {
@@ -61,7 +61,7 @@ func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 		}
 	}
 	if refused != "" && (l.state.Holds(r, o.Output.GetObject()) || l.state.HoldsLetters(r.Job, o.Letters.GetObject())) {
-		l.promise(Acknowledge{w.Worker, w.Session, fence, ""}) // a repeated report of the winner
+		l.promise(Acknowledge{w.Worker, w.Session, fence, ""}) // the winning attempt has repeated its report
 		return
 	}
 	l.promise(Acknowledge{w.Worker, w.Session, fence, refused})
@@ -108,13 +108,15 @@ func (l *Ledger) batchFailed(x *lease, o *workpb.Outcome) {
 	}
 }
 
-// whyNotOf returns a reason to refuse an outcome that carries the fence of the active lease x, but
-// reports other work. Only a faulty worker sends one. It returns "" if they match, or x is nil.
+// whyNotOf returns a reason to refuse an outcome that carries the fence of the active lease x, but reports
+// different work. Only a faulty worker sends such an outcome. It returns "" if the outcome matches the lease, or
+// if x is nil.
 func (x *lease) whyNotOf(o *workpb.Outcome) string {
 	if x == nil {
 		return ""
 	}
-	called := plan.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo())) // a lease that is adopted after its stop has only these
+	// A lease that is adopted after it stopped covers only the positions up to the stop.
+	called := plan.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
 	if own := x.task.rangeOf(); o.Kind == x.kind && (own == plan.RangeOf(o.Range) || own == plan.RangeOf(called)) {
 		return ""
 	}
@@ -189,15 +191,15 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	l.rangeDone(k, w, o)
 }
 
-// misspelled returns an error if an outcome completes its stage, and a query in a complete stage has never found one
-// of its columns. Otherwise it returns nil.
+// misspelled detects a misspelled column name when an outcome completes its stage. It returns an error if a query
+// in any complete stage uses a column that was never found in the input, and nil otherwise.
 func (k *work) misspelled(o *workpb.Outcome) *pb.Note {
 	r, g := plan.RangeOf(o.Range), k.durable
 	if completes := g.Done.Size+r.To-r.From == g.Width && !g.Growing; !completes || k.job.Before != nil {
 		return nil
 	}
 	notes := note.Gather(g.Sum.GetNotes(), o.Counters.GetNotes()...)
-	for _, other := range k.job.Stages { // a LIMIT, or the end of its input, may have completed it
+	for _, other := range k.job.Stages { // other stages may be complete too, by a LIMIT or the end of their input
 		if other != g && other.Complete() {
 			notes = slices.Concat(notes, other.Sum.GetNotes())
 		}
@@ -224,7 +226,8 @@ func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 	if k.dropsMerged() {
 		l.dropOutputs(k.durable.Done.List, r.From, r.To)
 	}
-	if l.now.Sub(j.timeLogged) >= time.Second || k.mayEndWith(r) { // the job's last fact must have all of its time
+	// The job's last fact must include all of the remaining slot time.
+	if l.now.Sub(j.timeLogged) >= time.Second || k.mayEndWith(r) {
 		f.Time = l.takeSlotTime(j)
 	}
 	if o.Class == plan.ClassDoneWithSkips {
@@ -237,7 +240,7 @@ func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 	l.record(f)
 	if k.role == roleStream {
 		k.basis = l.state.Facts // the next batch depends on this one's output
-		k.withheld = 0          // so no earlier leader has a valid lease for it
+		k.withheld = 0          // and so no lease of an earlier leader is still valid
 		if r.From == 0 {
 			l.replace(j)
 			l.dropContinued(j)
@@ -255,7 +258,7 @@ func (k *work) mayEndWith(r plan.Range) bool {
 // limited reports whether the stage ends once it has enough records for a LIMIT.
 func (k *work) limited() bool { return k.plan != nil && k.plan.PrefixLimit != nil }
 
-// replace cancels the stream that a job has taken over, and all earlier replacements of it.
+// replace cancels the stream that the job by has taken over, and all earlier replacements of that stream.
 func (l *Ledger) replace(by *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
 		old := l.jobs[id]
@@ -325,7 +328,7 @@ func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
 	return nil
 }
 
-// cutsInside reports whether an outcome has at most two cuts, ascending and inside its batch.
+// cutsInside reports whether an outcome has at most two cuts, in ascending order and inside its batch.
 func cutsInside(o *workpb.Outcome) bool {
 	last := o.Range.From
 	for _, at := range o.Cuts {
@@ -352,7 +355,8 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 		l.closeJob(j)
 		return
 	case k.role == roleMerge && len(k.tasks.List) > 0: // other merges are unfinished
-		if k.unpacked { // an earlier leader's merge may have replaced a pile that they wait for
+		// An earlier leader's merge may have replaced a pile that the other merges wait for.
+		if k.unpacked {
 			delete(k.packing, plan.Range{Stage: k.stage, From: plan.Position(o.Range.From)})
 			l.packInputs(k)
 		}
@@ -369,7 +373,7 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 	default:
 		l.chronicleWanted(j)
 		if o.Kind != plan.KindSetAside {
-			l.retrySuspects(k) // after the outcome is recorded, because it may end the job
+			l.retrySuspects(k) // only after recording the outcome, since this may end the job
 		}
 		l.unpark(k)
 		l.settleSuspects(k)

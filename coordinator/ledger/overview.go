@@ -15,7 +15,7 @@ func (l *Ledger) Usage() (u Usage) {
 	return u
 }
 
-// HasLeases reports whether any batch of a job is at a worker.
+// HasLeases reports whether any batch of a job is leased to a worker.
 func (l *Ledger) HasLeases(id plan.JobID) bool {
 	j := l.jobs[id]
 	return j != nil && j.leases > 0

@@ -17,23 +17,25 @@ import (
 const (
 	// queuedBatches is how many batches should wait for each slot of a consumer.
 	queuedBatches = 2
-	// queuedBytes bounds those batches, for each slot. A queue can still hold queuedBatches whole calls.
+	// queuedBytes limits the bytes of the queued batches, for each slot. A queue may always hold queuedBatches
+	// whole calls, even if they exceed this limit.
 	queuedBytes = 16 << 20
-	// The outputs behind a slow batch may reach heldQueues times the queue's size, and at least Config.UnreadBytes.
+	// The outputs that wait behind a slow batch are limited to heldQueues times the queue's size, or to
+	// Config.UnreadBytes if that is more.
 	heldQueues = 4
-	// startUp is the time after its first finished batch in which a producer doesn't run far ahead of the others.
-	// They are often slow only because their processes start.
+	// startUp is how long after its first finished batch a producer is kept from running far ahead of its other
+	// batches. Those batches are often slow only because their processes are still starting.
 	startUp = 5 * time.Second
-	// queriedRecords is the least size of a batch of a stage that only runs a query.
+	// queriedRecords is the minimum batch size, in records, of a stage that only runs a query.
 	queriedRecords = 1024
 )
 
 // flow is the volatile state of a stage in a pipeline.
 type flow struct {
 	startUpEnd  plan.Time     // 0 before its first finished batch
-	width       plan.Position // that the free positions cover
+	width       plan.Position // the stage's width when its free positions were last extended
 	recordBytes float64       // the size of the latest records in its queue; 0 if unknown
-	queueSize   float64       // the records that should wait for it
+	queueSize   float64       // the target number of records in its queue
 	anyGroup    *group        // includes the workers of all stages of the job
 	hosts
 }
@@ -58,7 +60,7 @@ func (l *Ledger) beginFlow(k *work) {
 	}
 }
 
-// passOn follows a finished range of a producer.
+// passOn updates a producer's consumer after the producer has finished a range.
 func (l *Ledger) passOn(k, consumer *work) {
 	if k.durable.Batches == 1 {
 		k.flow.startUpEnd = l.now.Add(startUp)
@@ -67,7 +69,7 @@ func (l *Ledger) passOn(k, consumer *work) {
 	l.grow(consumer)
 }
 
-// grow frees the positions that a consumer has gained.
+// grow marks the positions that a consumer has newly gained as free.
 func (l *Ledger) grow(k *work) {
 	g := k.durable
 	if n := len(g.Queue.List); n > 0 {
@@ -77,11 +79,12 @@ func (l *Ledger) grow(k *work) {
 	k.layout = cut.OfRecords(k.plan.Cut, g.Width, int64(min(k.flow.recordBytes*float64(g.Width), 1<<60)))
 	if g.Width > k.flow.width {
 		k.free.Add(k.flow.width, g.Width)
-		k.flow.width, k.basis = g.Width, l.state.Facts // a failover could give these positions other records
+		// Leases must depend on the latest fact, or a failover could give these positions other records.
+		k.flow.width, k.basis = g.Width, l.state.Facts
 	}
 }
 
-// endingWith returns a work that has ended, and the stages of its pipeline that are complete now too.
+// endingWith returns k, which has ended, together with the other stages of its pipeline that are now complete too.
 func (j *job) endingWith(k *work) []*work {
 	if !k.inPipeline() {
 		return []*work{k}
@@ -92,23 +95,24 @@ func (j *job) endingWith(k *work) []*work {
 // callPositions returns the positions of one call.
 func (k *work) callPositions() plan.Position { return plan.Position(max(k.calls().GetPositions(), 1)) }
 
-// wholeCalls shortens the last free range of a growing stage, so that a call waits until it is full.
+// wholeCalls rounds the last free range of a growing stage down to whole calls, so that a call waits until it has
+// all its records.
 func (k *work) wholeCalls(from, to plan.Position) plan.Position {
 	if !k.durable.Growing || to < k.durable.Width || k.job.failing != nil {
 		return to
 	}
-	if k.job.MaxBad().Share > 0 { // one outcome must follow the last record's arrival, because it checks the share
+	if k.job.MaxBad().Share > 0 { // hold back a record, so that a final outcome can check the percentage
 		to--
 	}
 	return to - (to-from)%k.callPositions()
 }
 
-// yield returns how many records a position gives; 0 if unknown.
+// yield returns the number of output records per position; 0 if unknown.
 func (k *work) yield() float64 {
 	return float64(k.durable.Sum.GetRecordsOut()) / float64(max(k.durable.Done.Size, 1))
 }
 
-// sizeQueues updates the size of each queue of a job. A size depends on that of the next queue.
+// sizeQueues updates the target size of each queue of a job. Each size depends on the size of the next queue.
 func (l *Ledger) sizeQueues(j *job) {
 	for _, k := range slices.Backward(j.works) {
 		if consumer := k.consumer(); consumer != nil {
@@ -131,7 +135,7 @@ func (l *Ledger) queueSize(producer, consumer *work) float64 {
 	return max(records, queuedBatches*calls)
 }
 
-// usualBatch returns the records of a consumer's batch while it has plenty.
+// usualBatch returns the number of records in a consumer's batch when its queue has plenty of records.
 func (l *Ledger) usualBatch(k *work) float64 {
 	most := l.mostFor(k)
 	if k.sizedByCalls() {
@@ -140,7 +144,8 @@ func (l *Ledger) usualBatch(k *work) float64 {
 	return min(max(k.pace.mean*l.cfg.Sizes.Target.Seconds(), queriedRecords), float64(cmp.Or(most, endOfInput)))
 }
 
-// mostFor returns the positions that a batch needs for a LIMIT, or to fill its share of a queue; 0 for any number.
+// mostFor returns the maximum batch size in positions: enough for a LIMIT, or enough to fill the batch's share of
+// the consumer's queue. It returns 0 for no maximum.
 func (l *Ledger) mostFor(k *work) plan.Position {
 	switch c := k.consumer(); {
 	case k.limited():
@@ -171,7 +176,8 @@ func (l *Ledger) feedable(k, consumer *work) plan.Position {
 	return g.Width
 }
 
-// offeredGroup returns the workers that should look at a job, whose first work with a batch to lease is given.
+// offeredGroup returns the group of workers to which a job is offered. The argument first is the job's first open
+// stage that has a batch to lease.
 func (j *job) offeredGroup(first *work) *group {
 	if j.findWork(func(k *work) bool { return k.offered && k.group != first.group }) == nil {
 		return first.group
@@ -179,7 +185,8 @@ func (j *job) offeredGroup(first *work) *group {
 	return cmp.Or(first.flow.anyGroup, first.group)
 }
 
-// badShare returns how many of its records a stage may set aside under a percentage. The stages of a pipeline share it.
+// badShare returns how many records a stage may set aside under a percentage limit. The stages of a pipeline share
+// one limit.
 func (k *work) badShare() uint64 {
 	j, good := k.job, 1.0
 	for n := k.stage - 1; j.Feeds(n); n-- {
@@ -187,6 +194,6 @@ func (k *work) badShare() uint64 {
 		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))
 	}
 	width := float64(k.durable.Width)
-	all := math.Round(width / max(good, 1e-9)) // without the earlier stages' bad records
+	all := math.Round(width / max(good, 1e-9)) // the width if the earlier stages had no bad records
 	return uint64(max(float64(j.MaxBad().Of(all))-(all-width), 0))
 }

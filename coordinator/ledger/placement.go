@@ -14,14 +14,15 @@ import (
 
 // These bound the work of one placement.
 const (
-	// After maxPlaced leases, each further job wants at most an equal share of that number.
+	// Once maxPlaced leases are placed, each further job gets at most maxPlaced divided by the number of jobs.
 	maxPlaced = 100_000
 	// After maxRefusals, a worker that can't finish one job's batch counts as full for the job's group.
 	maxRefusals = 50_000
 )
 
-// placement is a dry run that gives each wanted lease a worker: the one that runs it, an attached one with
-// room, or a new one from a pool. So workers that can do the same work share one demand.
+// placement is a dry run that assigns each wanted lease to a worker: the worker that already runs it, an attached
+// worker with room, or a new worker from a pool. This way, demand that several kinds of workers could serve is
+// counted only once.
 type placement struct {
 	l        *Ledger
 	attached map[*workers.Worker]*bin
@@ -43,17 +44,17 @@ type bin struct {
 type growth struct {
 	pool           *pool
 	workers, slots int
-	last           *bin // of the newest worker; may be nil
+	last           *bin // the bin of the newest worker; may be nil
 }
 
-// Wanted returns how many slots and workers of a kind the jobs could use, whatever the limits of the pools.
-// A worker is of the kind if it has the kind's labels. The kind may be nil.
+// Wanted returns how many slots and workers of a kind the jobs could use, ignoring the pools' limits. A worker
+// belongs to the kind if it has the kind's labels. The kind may be nil.
 func (l *Ledger) Wanted(kind *pb.WorkerKind, at plan.Time) (slots, count int) {
 	rest := l.newPool(&pb.Pool{Kind: kind, Max: math.MaxInt32}, kind.GetLabels())
 	return l.place(append(slices.Clip(l.pools), rest), nil, max(at, l.now)).count(rest.labels)
 }
 
-// place places the leases of all jobs. It passes over the stalled pools, except the one that asks.
+// place places the leases of all jobs. It skips stalled pools, unless the stalled pool is the one that is asking.
 func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 	m := &placement{l: l, attached: map[*workers.Worker]*bin{}, open: map[*group][]*bin{}, slots: map[*user]int{}, detours: map[*pool]detour{}}
 	for w := range l.loads {
@@ -84,7 +85,8 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 	return m
 }
 
-// keep leaves the oldest running leases on their workers, up to most. It returns their number.
+// keep leaves the oldest running leases on their current workers, and returns how many it kept. The argument most
+// limits that number.
 func (m *placement) keep(running []*lease, most int) (n int) {
 	slices.SortStableFunc(running, func(a, b *lease) int { return cmp.Compare(a.began, b.began) })
 	for _, x := range running {
@@ -176,8 +178,9 @@ func (b *bin) take(k *work, n int) int {
 	return n
 }
 
-// count returns the wanted slots and workers that have some labels. New workers come on top of all attached
-// ones, because the unused ones among those, such as cordoned ones, can't do the work.
+// count returns the number of wanted slots and workers that have the given labels. If new workers are needed, they
+// are counted on top of all attached workers, including unused workers. An attached worker is then unused only
+// because it can't do the work, for example because it is cordoned.
 func (m *placement) count(labels map[string]string) (slots, count int) {
 	attached, used, added := 0, 0, 0
 	for w, b := range m.attached {

@@ -81,9 +81,9 @@ func makePlan(a args) *workpb.Plan {
 	return made
 }
 
-// graphOf sets the inputs of a stage, and returns the rest of its word. @FIRST-COUNT is a scan, and
-// *N is N partitions. Each <MSTAGE[.STAGE…] is a read. M is a, f, h or r for its mode, in upper case
-// for a table.
+// graphOf parses a stage's inputs from its word in a script, and returns the rest of the word. @FIRST-COUNT is a
+// scan, and *N is N partitions. Each <MSTAGE[.STAGE…] is a read. M is the read's mode: a, f, h or r, in upper case
+// if the read is a table.
 func graphOf(word string, s *workpb.StagePlan) string {
 	parts := strings.Split(word, "<")
 	for _, part := range parts[1:] {

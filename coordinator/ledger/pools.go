@@ -24,24 +24,24 @@ const (
 	stallAfter = time.Minute
 	// maxSamples limits the sets of labels for which the latest worker is remembered.
 	maxSamples = 256
-	// maxExpectedSlots limits the slots for which batches are cut before they exist.
+	// maxExpectedSlots limits how many slots that don't exist yet are taken into account when batches are cut.
 	maxExpectedSlots = 64
-	// unknownSize stands for the slots or GPUs of a worker that has never been seen. All leases fit into it,
-	// so only one such worker is wanted.
+	// unknownSize is the assumed number of slots or GPUs of a kind of worker that has never been seen. All leases
+	// fit on such a worker, so only one is requested.
 	unknownSize = math.MaxInt32
 )
 
 // pool is a loop outside the coordinator that starts workers of one kind.
 type pool struct {
 	*pb.Pool                     // the last report, with the answer
-	labels     map[string]string // of its workers
+	labels     map[string]string // the labels of its workers
 	workers    []string          // attached at the last report, sorted
 	sample     *workers.Worker   // the worker that attached last; it may have left, or be nil
 	life       time.Duration     // the longest Life of its workers
 	since      plan.Time         // the time of its first report
 	expires    plan.Time
-	shortSince plan.Time  // since when it lacks workers, and none has attached; Never if it lacks none
-	bad        []*badHost // the latest last
+	shortSince plan.Time  // when it began to lack workers, reset by each attach; Never if it has enough
+	bad        []*badHost // oldest first
 	detour     detour     // as of its last report
 }
 
@@ -90,7 +90,7 @@ func (l *Ledger) PoolAnswer(name string) *pb.ReportPoolResponse {
 	for _, bad := range l.badHosts(p) {
 		answer.BadHosts = append(answer.BadHosts, bad.Host)
 	}
-	if host := p.detour.host; host != "" { // a pool avoids the last host most, and a batch may wait for longer than badFor
+	if host := p.detour.host; host != "" { // put it last, where the pool avoids it most; a wait may outlast badFor
 		answer.BadHosts = append(without(answer.BadHosts, host), host)
 	}
 	return answer
@@ -137,7 +137,7 @@ func (l *Ledger) listPoolWorkers() {
 	}
 }
 
-// plainerFirst orders pools so that special machines are started last.
+// plainerFirst orders pools so that pools of special machines are asked last.
 func plainerFirst(a, b *pool) int {
 	return cmp.Or(cmp.Compare(a.gpus(), b.gpus()), cmp.Compare(len(a.labels), len(b.labels)), cmp.Compare(a.Name, b.Name))
 }
@@ -175,8 +175,9 @@ func (l *Ledger) takeSample(w *workers.Worker) {
 	}
 }
 
-// newWorker returns the worker that a pool would probably start now. The machines may have changed since an
-// old sample was taken. So a worker is assumed to have what a stage needs, until the stage's job has met one.
+// newWorker returns the worker that a pool would probably start now. The pool's machines may have changed since
+// its sample worker left. So the new worker is assumed to meet the stage's needs, unless the sample has been
+// attached since the job began.
 func (l *Ledger) newWorker(p *pool, k *work) *workers.Worker {
 	w := &workers.Worker{Speed: 1, Hello: workers.Hello{Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Processors: k.group.processors}}
 	if p.declaresGPUs() {
@@ -191,17 +192,18 @@ func (l *Ledger) newWorker(p *pool, k *work) *workers.Worker {
 		return w
 	}
 	w.Processors, w.GPUs = s.Processors, p.gpus()
-	if p.Name != "" { // all workers of a pool are alike, whatever it declares
+	if p.Name != "" { // all workers of a pool are alike, whatever the pool declares
 		w.GPUs = s.GPUs
 	}
-	if p.life > 0 { // some workers take longer to start than others
+	if p.life > 0 { // leave a margin: some workers take longer to start
 		w.Life, w.Until = p.life, l.now.Add(p.life-p.life/freshDivisor/2)
 	}
 	return w
 }
 
-// poolUnfit returns why a pool's new workers could not run a batch, or why.Nothing. One worker's failure
-// doesn't count while another of the pool runs the stage, or while the pool may bring a second opinion.
+// poolUnfit returns why a pool's new workers could not run a batch, or why.Nothing. One worker's failure doesn't
+// disqualify the pool while another of its workers runs a batch of the job, or while the pool may still try
+// another host.
 func (l *Ledger) poolUnfit(p *pool, t *task) why.Reason {
 	runsThere := func(x *lease) bool { return x.started && l.poolOf(x.worker) == p }
 	if x := l.exclusionOf(p, t); x != nil && !slices.ContainsFunc(l.leasesOf(t.work.job), runsThere) {
@@ -210,7 +212,7 @@ func (l *Ledger) poolUnfit(p *pool, t *task) why.Reason {
 	return l.canFinish(t, l.newWorker(p, t.work))
 }
 
-// exclusionOf returns the exclusion of a pool's worker that lacks the batch's program or input, or nil.
+// exclusionOf returns the exclusion of one of the pool's workers that lacks the batch's program or input, or nil.
 func (l *Ledger) exclusionOf(p *pool, t *task) *exclusion {
 	if d := l.awaitedDoubt(t); d != nil && p.offersOther(d.host) {
 		return nil
@@ -223,8 +225,8 @@ func (l *Ledger) exclusionOf(p *pool, t *task) *exclusion {
 	return nil
 }
 
-// acquitPool is called when a worker finishes a batch. The stage's earlier failures in the worker's pool were
-// then those of single machines.
+// acquitPool is called when a worker finishes a batch. The success shows that the stage's earlier failures in this
+// worker's pool were caused by single machines, not by the whole pool.
 func (l *Ledger) acquitPool(k *work, w *workers.Worker) {
 	for i := range k.excluded {
 		if x := &k.excluded[i]; x.pool != nil && x.pool == l.poolOf(w) {
@@ -233,7 +235,7 @@ func (l *Ledger) acquitPool(k *work, w *workers.Worker) {
 	}
 }
 
-// fitPool returns the first pool that has not failed a batch, and whose new workers could run it; or nil.
+// fitPool returns the first pool that has not failed the batch and whose new workers could run it, or nil.
 func (l *Ledger) fitPool(t *task) *pool {
 	for _, p := range l.pools {
 		if l.exclusionOf(p, t) == nil && l.poolUnfit(p, t).Kind == why.Nothing {

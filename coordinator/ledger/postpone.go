@@ -5,14 +5,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A batch stops at a failed call that has a retry left. The record waits here as a task, and its slot takes
-// other work. The log has the retry's number, so a failover gives the record no further calls.
+// A batch can stop at a failed call that has a retry left. The record then waits in the ledger as a task, and the
+// slot is free for other work. The retry's number is logged, so a failover doesn't give the record extra calls.
 
-// Up to waitingTasks tasks may wait, and waitingPerLease more for each lease. Beyond that, batches pause in
-// their slots. Otherwise all records of a job would use up their retries in one short outage.
+// At most waitingTasks tasks, plus waitingPerLease for each lease, may wait for a retry. Beyond that limit,
+// batches back off in their slots. Otherwise one short outage would use up the retries of all records of a job.
 const waitingTasks, waitingPerLease = 100, 4
 
-// mayPostpone reports whether a batch may stop instead of pausing. Bounds that the user has chosen stay.
+// mayPostpone reports whether a batch may stop at a failed call, instead of backing off in its slot. A batch whose
+// bounds the user chose may not.
 func (t *task) mayPostpone() bool {
 	k := t.work
 	hasRetries := k.calls().GetRetries() > 0 && !t.runsOnce()
@@ -24,14 +25,15 @@ func (t *task) mayPostpone() bool {
 	return hasRoom && (k.sizedByCalls() || isOneItem)
 }
 
-// hasRetry reports whether a record is still due a retry, which may be nil.
+// hasRetry reports whether the task's record is still entitled to the retry p, which may be nil.
 func (t *task) hasRetry(p *workpb.PostponedRetry) bool {
 	return !t.lastCall && t.firstRetry < p.GetNumber() && p.GetNumber() <= t.work.calls().GetRetries()
 }
 
 // postpone logs a failed call, and makes its record wait for its retry.
 func (l *Ledger) postpone(t *task, e attemptError, p *workpb.PostponedRetry) {
-	t.lastErr = attemptError{class: e.class, failure: e.failure, reason: e.reason, attempt: e.attempt} // no worker is blamed yet
+	// No worker is blamed yet.
+	t.lastErr = attemptError{class: e.class, failure: e.failure, reason: e.reason, attempt: e.attempt}
 	l.record(&facts.RangeFailed{Range: t.rangeOf().Proto(), Fence: e.fence.Proto(), Class: e.class, CallRetries: e.callRetries, Postponed: p})
 	t.retryLogged = l.state.Facts
 	l.awaitRetry(t, p)

@@ -9,12 +9,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// costlyWait is how many times longer a user waits for the slot of a batch that can't simply run
-// again beside others: it has no retries, or needs a whole worker.
+// costlyWait multiplies PreemptAfter for a batch that is costly to preempt, because it has no retries or needs a
+// whole worker.
 const costlyWait = 10
 
-// preempt takes a slot back for each user who has waited for long. The next slot follows as soon
-// as the user has used this one. It needs no timer, since heartbeats step the ledger.
+// preempt frees a slot for each user who has waited too long. It frees the next slot as soon as the user has used
+// the previous one. It needs no timer, because heartbeats step the ledger.
 func (l *Ledger) preempt() {
 	due := func(s *share) bool { return s.preemptAt <= l.now }
 	for len(l.users) > 1 {
@@ -26,7 +26,7 @@ func (l *Ledger) preempt() {
 		x := l.victim(s)
 		s.preemptAt, s.owed = l.now.Add(l.cfg.PreemptAfter), x != nil
 		if x != nil {
-			if !x.executes() { // its answers have counted
+			if !x.executes() { // an executor's work has already counted
 				x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
 			}
 			x.task.slots = max(x.task.slots, oneSlot)
@@ -42,8 +42,8 @@ func (l *Ledger) preempt() {
 	}
 }
 
-// victim returns the lease whose slot a share should get, or nil: a cheap one before a costly one,
-// then that of the user with the most slots, then the youngest.
+// victim returns the lease to preempt for a share, or nil. It prefers leases that are cheap to preempt, then
+// leases of the user with the most slots, then the youngest lease.
 func (l *Ledger) victim(s *share) (found *lease) {
 	for w, h := range l.loads { // in any order: compareVictims is a total order
 		best := found
@@ -59,7 +59,8 @@ func (l *Ledger) victim(s *share) (found *lease) {
 	return found
 }
 
-// preemptAfter is how long a lease runs, and another user waits, before it is preempted.
+// preemptAfter returns how long a lease must have run, and another user must have waited, before the lease is
+// preempted.
 func (l *Ledger) preemptAfter(x *lease) time.Duration {
 	if x.task.runsOnce() || x.task.wantsAll() {
 		return costlyWait * l.cfg.PreemptAfter
@@ -70,11 +71,11 @@ func (l *Ledger) preemptAfter(x *lease) time.Duration {
 	return l.cfg.PreemptAfter
 }
 
-// mustYield reports whether a lease may be preempted for a share. Its user must be two slots
-// ahead, or the two users would only swap places.
+// mustYield reports whether a lease may be preempted for a share. The lease's user must have at least two slots
+// more than the share's user, or the two would only swap places.
 func (l *Ledger) mustYield(x *lease, s *share) bool {
 	j := x.task.work.job
-	if !x.running || x.guest() || x.task.work.commits() { // a commit that stops leaves the output half replaced
+	if !x.running || x.guest() || x.task.work.commits() { // stopping a commit would leave the output half replaced
 		return false
 	}
 	outranked := j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority
@@ -98,9 +99,9 @@ func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 	})
 }
 
-// canEmpty reports whether a worker is reserved for a job of the share, and all its leases may be
-// preempted. Afterwards each lease's user must have at most one slot fewer than the share's user.
-// Otherwise that user would preempt in turn.
+// canEmpty reports whether a worker is reserved for a job of the share, and all of the worker's leases may be
+// preempted. No lease's user may end up more than one slot behind the share's user, or that user would preempt in
+// turn.
 func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
 	stays := func(x *lease) bool {
 		return !l.mustYield(x, s) || x.task.work.job.user.running-w.Taken+1 < s.user.running+w.Slots
@@ -108,7 +109,7 @@ func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
 	return l.reservedFor(s, w) && !slices.ContainsFunc(l.loads[w].leases, stays)
 }
 
-// recallStalled recalls leases that have waited at a worker for long, behind batches that may never
+// recallStalled recalls leases that have been queued at a worker for a long time, behind batches that may never
 // end. Their users then wait at the coordinator, where preempt sees them.
 func (l *Ledger) recallStalled(w *workers.Worker) {
 	h := l.loads[w]

@@ -14,14 +14,15 @@ import (
 )
 
 const (
-	// A batch of the user's code is slow after slowTimes its stage's mean time, and at least slowAfter.
-	// While no batch is done, it is slow after slowFirstAfter.
+	// A batch of user code counts as slow once it has run for slowTimes the stage's mean batch time, and for at
+	// least slowAfter. If no batch is done yet, the threshold is slowFirstAfter.
 	slowTimes      = 5
 	slowAfter      = 10 * time.Second
 	slowFirstAfter = time.Minute
 	// maxSlow is how many slow batches a job's view has.
 	maxSlow = 3
-	// readAhead is how many bytes a batch may have read but not processed, unless it counts calls.
+	// readAhead is how many bytes a batch is assumed to have read but not yet processed. It doesn't apply to
+	// batches that count their calls.
 	readAhead = 1 << 20
 	// mostDone is the largest share of a running batch that counts as done.
 	mostDone = 0.99
@@ -51,8 +52,8 @@ func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
 	v.Slow = l.viewLeases(slow, maxSlow, at)
 	v.Stats.AddRunning(v.Job, k.stage, positions)
 	switch items := &v.Stats.Items; {
-	case k.durable.Growing: // its producer knows the total
-	case k.plan.Calls != nil && !k.scans(): // its records are not the input's
+	case k.durable.Growing: // the stage's producer knows the total
+	case k.plan.Calls != nil && !k.scans(): // the stage's records are not the job's input records
 		*items = why.Items{Unit: protocol.UnitRecord, Done: k.durable.Sum.GetRecordsIn() + records}
 		if k.durable.Width > 1 && !k.partitioned() {
 			items.Total = int64(k.durable.Width)
@@ -82,7 +83,8 @@ func (l *Ledger) positionsRead(x *lease) float64 {
 	return 0
 }
 
-// noteStream keeps a stream's report, which may be nil. It adds what only the earlier leases knew.
+// noteStream stores a stream's status report, which may be nil. It adds the counts of earlier leases, and the last
+// checkpoint if the report has none.
 func (l *Ledger) noteStream(k *work, s *pb.StreamStatus) {
 	if s == nil || k.role != roleStream {
 		return
@@ -126,7 +128,7 @@ func (l *Ledger) showProgress(x *lease, p *workpb.Progress) {
 	}
 }
 
-// showPrograms keeps the news of a lease's programs, and notifies the watchers of its job.
+// showPrograms stores the latest status of a lease's programs, and notifies the watchers of its job.
 func (l *Ledger) showPrograms(x *lease, programs []*pb.RunningProgram) {
 	if len(x.programs)+len(programs) > 0 {
 		x.programs = programs
@@ -134,7 +136,7 @@ func (l *Ledger) showPrograms(x *lease, programs []*pb.RunningProgram) {
 	}
 }
 
-// programsOf returns the news of a job's programs, those of the oldest lease first.
+// programsOf returns the latest status of a job's running programs, starting with the oldest lease.
 func (l *Ledger) programsOf(j *job) (programs []*pb.RunningProgram) {
 	leases := slices.DeleteFunc(l.leasesOf(j), func(x *lease) bool { return len(x.programs) == 0 })
 	slices.SortFunc(leases, func(a, b *lease) int { return cmp.Compare(a.fence.Lease, b.fence.Lease) })

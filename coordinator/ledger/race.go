@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The search for stragglers runs between raceEvery and raceSeldom apart. Each lease adds
-// racePerLease to the interval, so that the search takes a bounded part of the time.
+// The interval between searches for stragglers is between raceEvery and raceSeldom. Each lease adds racePerLease
+// to the interval, so that searching takes a bounded fraction of the time.
 const raceEvery, raceSeldom, racePerLease = 50 * time.Millisecond, time.Second, 100 * time.Microsecond
 
 // raceIn returns the time until the next search for stragglers. It grows with the age of the
@@ -21,8 +21,8 @@ func (l *Ledger) raceIn() time.Duration {
 	return min(max(raceEvery, l.now.Sub(l.lastGrant)/8, time.Duration(len(l.leases))*racePerLease), raceSeldom)
 }
 
-// race gives free slots the ranges of stragglers. The first result wins (speculative execution: M.
-// Zaharia et al., Improving MapReduce Performance in Heterogeneous Environments, OSDI 2008).
+// race reruns the ranges of stragglers on free slots. The first result wins (speculative execution: M. Zaharia et
+// al., Improving MapReduce Performance in Heterogeneous Environments, OSDI 2008).
 func (l *Ledger) race() {
 	if l.cfg.Race == 0 || l.now < l.raceAt || len(l.leases) == 0 {
 		return
@@ -37,7 +37,7 @@ func (l *Ledger) race() {
 		for w := range l.fleet.WithDemand(h) {
 			t := l.slowest(w, works, slots)
 			if t == nil {
-				break // the other workers would most likely find none either
+				break // there is probably no straggler for the other workers either
 			}
 			l.speculate(t, w)
 			l.fleet.MoveToBack(w)
@@ -74,8 +74,8 @@ func (l *Ledger) racing() (works []*work) {
 	return works
 }
 
-// cancelSuperseded ends the silent original attempts of split batches when their slots are
-// needed: no slot is free, or a batch waits for their whole worker.
+// cancelSuperseded cancels the original attempt of a batch that was split, if that attempt makes no progress and
+// its slot is needed. The slot is needed if no slot is free, or if a batch waits for that whole worker.
 func (l *Ledger) cancelSuperseded(k *work) {
 	for _, x := range slices.Clone(k.duplicates) {
 		needed := l.fleet.Free == 0 || l.loads[x.worker].reservation.job != nil
@@ -101,7 +101,7 @@ func (l *Ledger) speculate(t *task, w *workers.Worker) {
 	l.requeue(k.job)
 }
 
-// detachLease separates a lease from its task. Its outcome still counts if it comes first.
+// detachLease separates a lease from its task. The lease's outcome still counts if it arrives first.
 func (l *Ledger) detachLease(t *task) {
 	t.lease.duplicate = true
 	t.lease.noteCalled()
@@ -117,8 +117,8 @@ func (l *Ledger) silentFor(x *lease) time.Duration {
 	return l.now.Sub(x.progressAt)
 }
 
-// slowest returns the batch on which w would save the most time. It returns nil if none is worth
-// it, or too many leases are duplicates already.
+// slowest returns the running batch for which a speculative attempt on w would save the most time. It returns nil
+// if no batch is worth it, or if there are already too many duplicate leases.
 func (l *Ledger) slowest(w *workers.Worker, works []*work, slots int) (found *task) {
 	shared, most := 0, time.Duration(0)
 	for _, k := range works {
@@ -177,7 +177,7 @@ func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 	if l.tooLarge(t, w, fromStart) {
 		fromStart /= time.Duration(1 + l.fleet.Free) // each free slot runs a part
 	}
-	fromStart += t.estimate(w) - t.ownEstimate(w) // its bytes would cross the link again
+	fromStart += t.estimate(w) - t.ownEstimate(w) // the input would have to cross the link again
 	if left < raceEvery || float64(left) < l.cfg.Race*float64(fromStart) || l.fit(t, w).Kind != why.Nothing {
 		return 0
 	}
@@ -193,9 +193,9 @@ func (l *Ledger) tooLarge(t *task, w *workers.Worker, takes time.Duration) bool 
 	return next.kind == plan.KindProcess && next.to-t.from < (t.to-t.from)/2
 }
 
-// timeLeft estimates a lease's remaining own time from its progress and from the stage's pace. It takes
-// the longer one, because programs read ahead. A lease that is overdue or silent is expected to
-// take as long again.
+// timeLeft estimates a lease's remaining time, excluding link time. It makes one estimate from the lease's
+// progress and one from the stage's pace, and takes the longer, because programs read ahead. A lease that is
+// overdue or makes no progress is expected to take as long again as it has already run.
 func (l *Ledger) timeLeft(x *lease) time.Duration {
 	age := x.ownTime(l.now)
 	usual := x.task.ownEstimate(x.worker)

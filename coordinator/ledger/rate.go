@@ -10,12 +10,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// RateSlack is the most unused time that a rate makes up for. It hides the round trips to the
-// workers, and it bounds a burst.
+// RateSlack is how much unused time a rate limit carries over. It compensates for the round trips to the workers,
+// and it bounds a burst.
 const RateSlack = 40 * time.Millisecond
 
-// rate hands out the permits for a step's calls. A permit is valid only at once, so a worker owns no
-// part of the rate, and its death or delay changes nothing for the others.
+// rate hands out the permits for a step's calls. A permit must be used immediately. So no worker owns a part of
+// the rate, and a dead or slow worker doesn't affect the others.
 type rate struct {
 	interval time.Duration  // between two calls; 0 if the step has no rate
 	next     plan.Time      // when the next permit is due
@@ -30,7 +30,7 @@ func (j *job) startRates() {
 	}
 }
 
-// inheritRates delays a new leader's first permits, because the previous leader may just have given some.
+// inheritRates delays a new leader's first permits, because the previous leader may have just granted permits.
 func (j *job) inheritRates(now plan.Time) {
 	for step, r := range j.rates {
 		j.rates[step].next = now.Add(r.interval)
@@ -45,7 +45,7 @@ func (j *job) rateOf(step uint32) *rate {
 	return &j.rates[step]
 }
 
-// workOfStep returns the open stage that has a step, or else the oldest.
+// workOfStep returns the open stage that contains a step, or the oldest open stage if none does.
 func (j *job) workOfStep(step uint32) *work {
 	return j.works[max(slices.IndexFunc(j.works, func(k *work) bool { return k.hasStep(step) }), 0)]
 }
@@ -66,8 +66,9 @@ func (l *Ledger) permitsAsked(e PermitsAsked) {
 		r.asks[i] = e
 		return
 	}
-	if r.asks = append(r.asks, e); len(r.asks) == 1 { // otherwise a timer is set
-		r.next = max(r.next, l.now.Add(-RateSlack.Truncate(r.interval))) // a low rate keeps its full gaps
+	if r.asks = append(r.asks, e); len(r.asks) == 1 { // otherwise a timer is already set
+		// The slack is rounded down to whole intervals, so a low rate keeps its full gaps.
+		r.next = max(r.next, l.now.Add(-RateSlack.Truncate(r.interval)))
 		l.permit(j, e.Step)
 	}
 }
@@ -95,7 +96,7 @@ func (l *Ledger) permit(j *job, step uint32) {
 	}
 }
 
-// runsOn reports whether a job has a lease on a worker, which may be nil.
+// runsOn reports whether a job has a lease on a worker. The worker may be nil.
 func (l *Ledger) runsOn(j *job, w *workers.Worker) bool {
 	return w != nil && slices.ContainsFunc(l.loads[w].leases, func(x *lease) bool { return x.task.work.job == j })
 }

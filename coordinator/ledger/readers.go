@@ -8,9 +8,9 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// A job doesn't expire under a reader of its result, dead letters or logs. The leader counts the
-// open readers. The log says only whether a job has any, so that the next leader keeps the job
-// until they have resumed.
+// A job doesn't expire while a client reads its result, dead letters or logs. The leader counts the open readers.
+// The log records only whether a job has any readers, so that the next leader keeps the job until they have
+// resumed.
 
 func (l *Ledger) readerOpened(e ReaderOpened) {
 	if l.state.Job(e.Job) == nil {
@@ -47,8 +47,8 @@ func (l *Ledger) setReading(id plan.JobID, reading bool) {
 // keptEvery is how often the ledger checks whether a bookmark still keeps a job.
 const keptEvery = time.Minute
 
-// expires returns when an ended job is forgotten, unless it is read again. While the job has a
-// reader, its bookmark keeps it, or it is a failed stream, that time moves ahead with the clock.
+// expires returns when an ended job will be forgotten, unless it is read again. That time keeps moving ahead while
+// the job has a reader, is kept for its bookmark, or is a failed stream.
 func (l *Ledger) expires(j *state.Job) plan.Time {
 	keep := l.cfg.KeepFor
 	if own := j.Settings.KeepFor.AsDuration(); own > 0 {

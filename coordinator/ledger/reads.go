@@ -78,9 +78,9 @@ func (l *Ledger) measureInputs(k *work) {
 	}
 }
 
-// sharedInlineDivisor lowers MaxInline for a stage with many batches, because each lease carries
-// the inline inputs again. It also applies in an iteration: a large lease goes through the store, in an
-// object that no round deletes.
+// sharedInlineDivisor lowers MaxInline for a stage with many batches, because every lease carries a copy of the
+// inline inputs. It also applies in an iteration, because a large lease is stored as an object, and the rounds
+// never delete such objects.
 const sharedInlineDivisor = 32
 
 // packInputs packs a stage's inline inputs if they are too large for a lease.
@@ -104,8 +104,8 @@ func (l *Ledger) packInputs(k *work) {
 	}
 }
 
-// numberInputs lays out a stage over records. Without any record, its one position gets an empty output,
-// which has the columns.
+// numberInputs assigns positions to the input records of a stage over records. If there are no records, the
+// stage's single position gets an empty output, which supplies the columns.
 func (k *work) numberInputs() {
 	k.layout = cut.OfRecords(k.plan.Cut, k.durable.Width, k.input.Divided)
 	var last *state.Span
@@ -119,7 +119,8 @@ func (k *work) numberInputs() {
 	}
 }
 
-// numberedInputs returns the outputs that have the records of a batch, and the position of their first.
+// numberedInputs returns the outputs that contain the records of a batch, and the position of the first record in
+// those outputs.
 func (t *task) numberedInputs() (list []*workpb.Output, from int64) {
 	if t.work.isFed() {
 		return inputsAt(t, &t.work.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
@@ -139,7 +140,7 @@ func inputsAt[T any](t *task, all *cut.Spans[T], outputOf func(T) *workpb.Output
 	return list, from
 }
 
-// inputs returns the outputs that a batch gets of a read.
+// inputs returns the outputs that a batch receives from the read r.
 func (t *task) inputs(r *workpb.Read) (list []*workpb.Output) {
 	j := t.work.job
 	if r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
@@ -162,8 +163,9 @@ func (t *task) inputs(r *workpb.Read) (list []*workpb.Output) {
 	return list
 }
 
-// dropReleased deletes the outputs that the job no longer needs after its latest finished batch. A
-// retry of dead letters deletes only those of rounds, because the earlier result is in the same folders.
+// dropReleased deletes the outputs that the job no longer needs after its latest finished batch. During a retry of
+// dead letters, it deletes only the outputs of an iteration's rounds, because the earlier result is in the same
+// folders.
 func (l *Ledger) dropReleased(j *job) {
 	l.dropOutputs(j.Spent(), 0, endOfInput)
 	for _, r := range j.Released() {

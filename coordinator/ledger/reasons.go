@@ -23,7 +23,7 @@ func (k *work) startMeter() {
 	}
 }
 
-// waitOf returns the thing that keeps a job from running more batches, going by its slowest stage.
+// waitOf returns what keeps a job from running more batches, judging by its slowest stage.
 func (l *Ledger) waitOf(k *work) slow.Wait {
 	switch j := k.job; {
 	case j.queue != nil && j.leases == 0:
@@ -53,7 +53,7 @@ func (l *Ledger) hasSpareSlots(k *work) bool {
 	return l.fleet.Free > 0 && (k.shared() || k.group.slots > k.job.leases)
 }
 
-// meterWait notes what a job waits for from now on. The wait counts once, for its slowest stage.
+// meterWait records what a job is waiting for from now on. The wait is charged only to the job's slowest stage.
 func (l *Ledger) meterWait(j *job) {
 	slowest, running := l.bottleneck(j), 0
 	for _, k := range j.works {
@@ -123,7 +123,7 @@ func (l *Ledger) slowReasons(v *why.Job, at plan.Time) []*pb.SlowReason {
 	found, elapsed := l.findings[v.ID], v.Stats.Elapsed-v.Stats.Paused
 	switch j := l.jobs[v.ID]; {
 	case j == nil:
-	case j.oldest().role == roleStream: // only a stream's present matters, however long it has run
+	case j.oldest().role == roleStream: // for a stream, only the current state matters, not its history
 		found, elapsed = l.withStage(nil, j.oldest(), at), 0
 	default:
 		for _, k := range j.works {

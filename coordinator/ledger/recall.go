@@ -43,7 +43,8 @@ func (l *Ledger) recall() {
 	}
 }
 
-// recallFor recalls a busy worker's newest lease if it has waited for long and fits w.
+// recallFor recalls the newest lease of the busy worker from, if that lease has waited a long time and could run
+// on w.
 func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 	list := l.loads[from].leases
 	for list[len(list)-1].guest() {

@@ -6,18 +6,20 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// The stages around a small exchange have few batches, which is right only if their time follows their bytes.
-// A costly query, such as a fuzzy join, shows itself only when it runs.
+// The stages before and after a small exchange get few batches. That is right only if their run time is
+// proportional to their bytes. A costly query, such as a fuzzy join, can be recognized only while it runs.
 
 const (
-	// A batch is costly once it has taken costlyTargets times Sizes.Target, and one more for each Sizes.First bytes.
+	// A batch is costly once it has run for costlyTargets times Sizes.Target, plus one more Sizes.Target for every
+	// Sizes.First bytes of its input.
 	costlyTargets = 3
-	// leastParts is how many batches must replace each costly one, to make up for its lost work.
+	// leastParts is the minimum number of batches that must replace each costly batch, to make up for the lost
+	// work.
 	leastParts = 2
 )
 
-// recut stops a stage's batches and cuts them for all slots, if most of the stage is costly while slots are
-// idle. It does so once.
+// recut stops a stage's batches and cuts their ranges again for all slots. It does so if most of the stage is
+// costly while slots are idle, and at most once per stage.
 func (l *Ledger) recut(k *work) {
 	if !k.sizedByPieces() || k.job.Paused || k.job.user.full() {
 		return
@@ -35,7 +37,7 @@ func (l *Ledger) recut(k *work) {
 	if positions <= k.durable.Width/2 || min(slots, ask.Slots) < leastParts*len(costly) {
 		return
 	}
-	k.wasRecut, k.pace = true, pace{} // a guess from the bytes read is too high
+	k.wasRecut, k.pace = true, pace{} // reset the pace: an estimate from bytes read is too high
 	for _, t := range costly {
 		l.cancelRange(k, t.from, t.to, "the batch is divided among idle slots")
 	}
@@ -51,7 +53,7 @@ func (k *work) sizedByPieces() bool {
 	return k.cutsAnywhere() && (k.input.Keyed || plan.Keyed(k.plan))
 }
 
-// isCostly reports whether a batch has run without a failure for much longer than its bytes explain.
+// isCostly reports whether a batch has run, without a failure, for much longer than its size would suggest.
 func (l *Ledger) isCostly(t *task) bool {
 	if t.phase != taskLeased || t.lease.waits() {
 		return false

@@ -5,8 +5,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A worker releases the records behind a slow call: it promises to call none of them, and its lease shrinks.
-// The log needs no fact, because every later message about the lease repeats the promise.
+// A worker can release the records that wait behind a slow call: it promises not to process them, and its lease
+// shrinks. This needs no fact in the log, because every later message about the lease repeats the promise.
 
 // mayRelease reports whether a lease may shrink. A range with a logged failure keeps its bounds, because the
 // next leader makes its task from the log.
@@ -15,7 +15,7 @@ func (x *lease) mayRelease() bool {
 	return x.callFor > 0 && t.to-t.from > 1 && !t.work.durable.Failed.Overlaps(t.from, t.to)
 }
 
-// canEndAt reports whether a task can give up its positions from one on.
+// canEndAt reports whether a task can be shortened to end at the given position.
 func (t *task) canEndAt(at plan.Position) bool {
 	inside := t.from < at && at < t.to
 	return inside && t.kind == plan.KindProcess && t.work.mayStop()
@@ -37,7 +37,8 @@ func (l *Ledger) release(x *lease, from int64) {
 	}
 }
 
-// shrink frees a task's positions from one on. Slow records are often adjacent, so batches start small again.
+// shrink shortens a task to end at the given position, and frees the rest. Slow records are often adjacent, so the
+// next batches start small again.
 func (l *Ledger) shrink(t *task, at plan.Position) {
 	k := t.work
 	k.tasks.RemoveOverlapping(t.from, t.to)

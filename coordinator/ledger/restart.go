@@ -21,7 +21,7 @@ func (x *lease) restartsJob() bool {
 	return !x.duplicate && x.task.mayRestart() && !x.task.unneeded()
 }
 
-// restart ends an attempt, and starts its job again. The fact has only the cause.
+// restart ends an attempt, and starts its job again. The caller fills in only the cause in f.
 func (l *Ledger) restart(x *lease, o *workpb.Outcome, f *facts.JobRestarted) {
 	j := x.task.work.job
 	l.end(x, reported, "")
@@ -38,8 +38,8 @@ func (l *Ledger) restart(x *lease, o *workpb.Outcome, f *facts.JobRestarted) {
 	l.requeue(j)
 }
 
-// dropStages deletes the outputs of a job that starts again. It goes by name, because the new run uses the same
-// folders in the store.
+// dropStages deletes the outputs of a job that starts again. It deletes objects by name and not by folder, because
+// the new run uses the same folders in the store.
 func (l *Ledger) dropStages(stages []*state.Stage) {
 	for _, g := range stages {
 		l.dropOutputs(g.Done.List, 0, endOfInput)

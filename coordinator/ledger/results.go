@@ -9,9 +9,9 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// Small outputs are stored inline in facts, and neighbours are joined into a pile. A full pile is
-// packed into an object, and so is the rest of a large result when its job ends. The state stays
-// small, and a million tiny batches need few objects.
+// Small outputs are stored inline in facts, and neighbouring ones are joined into a pile. A full pile is packed
+// into an object. When a job with a large result ends, its remaining piles are packed too. This keeps the state
+// small, and a million tiny batches need only a few objects.
 
 // pack packs the pile at a position if it is full.
 func (l *Ledger) pack(k *work, at plan.Position) {
@@ -99,8 +99,8 @@ func stillNeeds(j *state.Job, r plan.Range) bool {
 	return !j.Phase.Over() || j.Resumable || j.ResultStage() == r.Stage
 }
 
-// lettersDropped deletes a job's dead letters. It names the objects, because workers may be writing
-// new ones.
+// lettersDropped deletes a job's dead letters. It deletes objects by name and not by folder, because workers may
+// be writing new letters.
 func (l *Ledger) lettersDropped(e LettersDropped) AnswerCode {
 	j := l.state.Job(e.Job)
 	if j == nil {
@@ -129,7 +129,7 @@ func (l *Ledger) dropOutputs(list []state.Span, from, to plan.Position) {
 		}
 	}
 	if len(objects) > 0 {
-		l.promise(DropObjects{objects}) // a holder may have moved its objects there
+		l.promise(DropObjects{objects}) // delete in the store too: a holder may have moved its objects there
 	}
 	l.dropHeld(list, from, to)
 }

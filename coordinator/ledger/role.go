@@ -14,8 +14,8 @@ const (
 	rolePlan                   // plans a job that is no stream
 	rolePlanStream             // plans a stream, which needs the stream's first records
 	roleMerge                  // merges an earlier stage's outputs, before their reader starts
-	roleStream                 // has one keeper at a time, which continues from the last checkpoint, and its executors
-	rolePrepare                // a step of the commit of the job's files, before the last
+	roleStream                 // runs a stream: one keeper at a time, from the last checkpoint, plus executors
+	rolePrepare                // any step of the commit except the last
 	rolePlace                  // the commit's last step, which moves the files into the output folder
 	roleSend                   // sends the result in epochs; it can stop, and continue at its mark
 )

@@ -12,19 +12,20 @@ import (
 // This file places the leases that need GPUs or several slots. A GPU's use is always counted from the
 // worker's leases. Workers report those when they attach, so a failover loses nothing.
 
-// awaited is the room that a worker saves up for a job without any lease. Otherwise smaller batches
-// would take each slot or share of a GPU as it becomes free.
+// awaited describes the slots or GPUs that a worker is saving up for a job that has no lease yet. Otherwise
+// smaller batches would take each slot or GPU share as it becomes free.
 type awaited struct {
 	work  *work    // nil if there is none
 	lacks why.Kind // FewSlots or GPUsTaken
 }
 
-// bars reports whether a stage must leave the room alone.
+// bars reports whether a stage must not use the slots or GPUs that are being saved up.
 func (a awaited) bars(k *work) bool {
 	return a.work != nil && a.work != k && (a.lacks == why.FewSlots || k.needs.GPUs > 0)
 }
 
-// await saves a worker's room for a stage that lacks nothing else, until the worker is fed again.
+// await saves up a worker's slots or GPUs for a stage that lacks nothing else. The reservation lasts until the
+// worker is next offered leases.
 func (l *Ledger) await(k *work, w *workers.Worker) {
 	h := l.loads[w]
 	fitsAnySlot := k.needs.CPUs <= 1 && k.needs.GPUs == 0
@@ -63,8 +64,8 @@ func (k *work) slotsOn(w *workers.Worker) int {
 	return k.needs.Slots(free)
 }
 
-// freeGPUs returns the GPUs for a stage's next lease on a worker; none if they are taken or not needed.
-// It prefers the GPUs of an idle process of the stage, and then the least used ones.
+// freeGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the
+// stage needs none. It prefers the GPUs of an idle process of the stage, and then the least used GPUs.
 func (l *Ledger) freeGPUs(k *work, w *workers.Worker) (chosen needs.Devices) {
 	share := k.needs.GPUs
 	if share == 0 || share.Devices() > w.GPUs {
@@ -95,8 +96,8 @@ func (l *Ledger) freeGPUs(k *work, w *workers.Worker) (chosen needs.Devices) {
 
 func allGPUs(w *workers.Worker) needs.Devices { return 1<<w.GPUs - 1 }
 
-// gpuUsage returns what a worker's leases take of its GPUs. It also returns the GPUs of the stages whose
-// leases share a process, which count once.
+// gpuUsage returns how much of its GPUs a worker's leases use. It also returns the GPUs of each stage whose leases
+// share a process. Those GPUs are counted once per stage.
 func (h *workerLoad) gpuUsage() (used needs.Usage, shared map[*work]needs.Devices) {
 	shared = map[*work]needs.Devices{}
 	for _, x := range h.leases {

@@ -24,7 +24,7 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 		x := leases[i]
 		t := x.task
 		usual := t.estimate(x.worker)
-		onLink := max(usual-t.ownEstimate(x.worker)-linkTime(x.link.wait), 0) // still to come
+		onLink := max(usual-t.ownEstimate(x.worker)-linkTime(x.link.wait), 0) // the link time that is still expected
 		list[i] = why.Lease{
 			Fence: x.fence, Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries, SlowRecord: x.slowRecord,
 			Age: max(at, l.now).Sub(x.granted), Usual: usual, Left: l.timeLeft(x) + onLink, Waits: x.waits(), Read: x.read,
@@ -58,7 +58,7 @@ func (k *work) activeLeases() []*lease {
 	return leases
 }
 
-// remaining returns the longer of bySpeed and the time left of the job's slowest lease.
+// remaining returns bySpeed or the remaining time of the job's slowest lease, whichever is longer.
 func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 	if bySpeed < 0 {
 		return bySpeed

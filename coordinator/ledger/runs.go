@@ -28,14 +28,14 @@ func (t *task) failedAsRun(e attemptError) bool {
 	return t.work.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
 }
 
-// repeatsRun reports whether a batch that has just failed as a run gets another attempt. With ClassFatal, the
-// worker has made the retries.
+// repeatsRun reports whether a batch whose run has just failed gets another attempt. With ClassFatal, the worker
+// has already made the retries.
 func (t *task) repeatsRun(class plan.Class) bool {
 	return class != plan.ClassFatal && t.spent+1 < t.work.maxAttempts()
 }
 
-// lastRunFailed handles a batch that has failed as a run, and gets no further attempt. Only a file is an
-// item. Any other batch, such as a reducer's, fails its job.
+// lastRunFailed handles a batch whose run has failed and gets no further attempt. If the batch is a file, it is
+// set aside as an item. Any other batch, such as a reducer's batch, fails its job.
 func (l *Ledger) lastRunFailed(t *task, w *workers.Worker, e attemptError) {
 	if t.work.plan.Runs.OfItems {
 		l.callFailed(t, w, e)
@@ -59,13 +59,14 @@ func (l *Ledger) giveUpRun(t *task) {
 	l.setAside(t)
 }
 
-// excusesRun reports whether the task is a failed run that needs no allowance of bad records.
+// excusesRun reports whether the task is a failed run that can be set aside although the job has no limit on bad
+// records.
 func (t *task) excusesRun() bool {
 	return t.lastCall && t.failedAsRun(t.lastErr) && t.work.job.ExcusesRuns()
 }
 
-// maySkipRuns returns Lease.may_skip_runs. No retry repeats a record that a batch has skipped, so a stage
-// that needs all runs skips none.
+// maySkipRuns returns the value for Lease.may_skip_runs. A retry never repeats a record that a batch has skipped,
+// so a stage that needs all runs must not skip any.
 func (t *task) maySkipRuns() bool {
 	k := t.work
 	mayLackRuns := t.kind == plan.KindSetAside || k.whyAllRuns() == ""
@@ -77,7 +78,7 @@ func (k *work) whyAllRuns() string {
 	switch runs := k.plan.GetRuns(); {
 	case k.job.RedoesStage(k.stage): // a run that fails now may have succeeded before
 		return "the retry would replace the earlier result"
-	case k.job.Before != nil: // its result already lacks these runs
+	case k.job.Before != nil: // the earlier result already lacks these runs
 		return ""
 	case runs.GetCombined():
 		return "a later step combines the results"
@@ -87,7 +88,8 @@ func (k *work) whyAllRuns() string {
 	return ""
 }
 
-// runsFault returns the fault with which the job fails if an outcome completes the stage, or nil.
+// runsFault is called for an outcome that may complete the stage. It returns a fault if the failed runs must fail
+// the job, and nil otherwise.
 func (k *work) runsFault(o *workpb.Outcome) *facts.Fault {
 	if k.plan.GetRuns() == nil || !k.mayEndWith(plan.RangeOf(o.Range)) || !k.job.ExcusesRuns() {
 		return nil
@@ -114,8 +116,8 @@ func (k *work) allRunsFailed() bool {
 	return k.durable.Done.Size == k.durable.Aside.Size && k.job.Before == nil
 }
 
-// stopsEarly reports whether the stage's first runs have all failed. They are the first in the input,
-// because failures are often faster than successes. A retry runs all items.
+// stopsEarly reports whether the stage's first runs have all failed. It looks at the first runs in input order,
+// not the first to finish, because failures are often faster than successes. A retry never stops early.
 func (k *work) stopsEarly() bool {
 	if k.failedRun == nil || k.job.Reopened != 0 || !k.job.ExcusesRuns() {
 		return false

@@ -35,7 +35,7 @@ type cluster struct {
 	batches int64 // of each job
 }
 
-// newCluster attaches workers, of which the first withGPU have that label.
+// newCluster attaches size workers. The first withGPU of them have the GPU label.
 func newCluster(size, withGPU int) *cluster {
 	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0), batches: jobBatches}
 	for i := range size {
@@ -99,8 +99,8 @@ func cpuTime(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkIdleHeartbeat measures the heartbeat of an idle worker beside queued jobs that only
-// busy workers can run.
+// BenchmarkIdleHeartbeat measures the heartbeat of an idle worker while jobs are queued that only busy workers can
+// run.
 func BenchmarkIdleHeartbeat(b *testing.B) {
 	for _, jobs := range []int{1_000, 10_000} {
 		b.Run(fmt.Sprintf("jobs=%d", jobs), func(b *testing.B) {
@@ -153,8 +153,8 @@ func runJobs(b *testing.B, size, jobs int, mixed bool) {
 	}
 }
 
-// BenchmarkPoolReport measures a report beside many jobs, and beside one job of many batches. In the
-// ending case, no worker has time for another batch.
+// BenchmarkPoolReport measures a pool's report with many jobs, and with one job of many batches. In the case
+// "ending", no worker has time for another batch.
 func BenchmarkPoolReport(b *testing.B) {
 	for name, size := range map[string]struct {
 		workers, jobs int

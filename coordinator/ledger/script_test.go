@@ -530,7 +530,7 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 	if a.verb == "plan" || a.named["stages"] != "" {
 		o.Plan, o.Counters = makePlan(a), nil
 	}
-	if a.named["stop"] != "" { // with why, the record there has failed
+	if a.named["stop"] != "" { // if "why" is given too, the record at the stop has failed
 		o.Stop, o.Failure = &workpb.Stop{At: a.num("stop"), FailedTo: a.num("stop") + 1, Failure: o.Failure}, nil
 	}
 	o.Input = a.named["input"]
@@ -565,7 +565,7 @@ func callOf(a args) *pb.Item {
 	return &pb.Item{Name: a.named["item"], Attempts: 1, Time: durationpb.New(a.time("took")), Error: a.named["why"]}
 }
 
-// speculate returns a job's setting; nil if the script gives none.
+// speculate returns a job's setting for speculation, or nil if the script doesn't set it.
 func speculate(on, off bool) *bool {
 	if on || off {
 		return &on
@@ -581,7 +581,8 @@ func rateOf(text string) *pb.Rate {
 	return rate
 }
 
-// linkWaitOf returns the report of "link=5s via=store". The default link is the coordinator's.
+// linkWaitOf returns the link report for arguments such as "link=5s via=store". The default is the link to the
+// coordinator.
 func linkWaitOf(a args) *workpb.LinkWait {
 	if a.named["link"] == "" {
 		return nil

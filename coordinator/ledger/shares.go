@@ -13,16 +13,16 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A free slot goes to the highest priority, then to the user who runs the fewest slots, then to
-// that user's job with the least work so far by weight.
+// A free slot goes to the highest priority. Within a priority, it goes to the user who runs the fewest slots.
+// Among that user's jobs, it goes to the job that has had the least work so far, relative to its weight.
 
 // user is the owner of one or more live jobs.
 type user struct {
 	name     string
 	firstJob plan.JobID // breaks ties between users
 	quota    int        // limits slots; 0 is no limit
-	slots    int        // of all leases
-	running  int        // slots of the leases that don't wait at their worker
+	slots    int        // the slots of all the user's leases
+	running  int        // slots of the leases that are not queued at their worker
 	jobs     int
 	shares   map[int32]*share // by priority
 
@@ -38,11 +38,11 @@ type share struct {
 	clock    float64  // the virtual time of the job served last
 
 	since     plan.Time // when its jobs began to wait
-	preemptAt plan.Time // when a slot may next be taken for it
-	owed      bool      // a slot was taken for it, and it has had no lease since
+	preemptAt plan.Time // when a slot may next be preempted for it
+	owed      bool      // a slot was preempted for it, and it has had no lease since
 }
 
-// queue holds the jobs of a share that have a batch for the same group, by virtual time.
+// queue holds the jobs of a share that have a batch for the same group, ordered by virtual time.
 type queue struct {
 	heapOf[*job]
 	share *share
@@ -144,8 +144,8 @@ func (l *Ledger) hasDemand() bool {
 	return slices.ContainsFunc(l.waiting, func(s *share) bool { return !s.user.full() && s.servable() })
 }
 
-// clockFor is the virtual time at which a job joins a queue: that of the job served last, or
-// that of the jobs with the same labels if they are behind.
+// clockFor returns the virtual time at which a job joins a queue. This is the virtual time of the job that was
+// served last. If queued jobs with the same labels are further behind, it is their virtual time instead.
 func (s *share) clockFor(g *group) float64 {
 	clock := s.clock
 	for _, q := range s.queues {
@@ -176,7 +176,7 @@ func (l *Ledger) enqueue(j *job, p *group) {
 	l.newWork = true
 }
 
-// startWait starts the time after which a slot is taken from another user for the share.
+// startWait starts the waiting period after which another user's slot is preempted for the share.
 func (l *Ledger) startWait(s *share) {
 	s.since, s.preemptAt, s.owed = l.now, l.now.Add(l.cfg.PreemptAfter), false
 }
@@ -193,8 +193,8 @@ func (l *Ledger) dequeue(j *job) {
 	}
 }
 
-// charge adds nanoseconds of work to a job's virtual time. The cost may be negative. A stream only follows
-// the clock, which puts it near the front of its queue; see fairTurns.
+// charge adds nanoseconds of work to a job's virtual time. The cost may be negative. A stream is not charged: its
+// virtual time follows the share's clock, which keeps it near the front of its queue. See fairTurns.
 func (j *job) charge(cost int64) {
 	if j.oldest().role == roleStream {
 		j.virtualTime = j.share.clock

@@ -7,11 +7,11 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A job has a work for each open stage. The oldest work is served first, and the others get the slots
-// that it can't use. So a worker seldom returns to a stage whose tables it has unloaded.
+// A job has one work value for each open stage. The oldest stage is served first, and the other stages get the
+// slots that it can't use. So a worker seldom returns to a stage whose tables it has unloaded.
 
-// oldest returns the job's oldest work. A stage that runs alone, such as a stream or a commit, has the
-// only one.
+// oldest returns the job's oldest open stage. A stage that runs alone, such as a stream or a commit, is the only
+// open stage.
 func (j *job) oldest() *work { return j.works[0] }
 
 // workAt returns the work whose leases have ranges of a stage, or nil.
@@ -45,7 +45,7 @@ func (j *job) findReady(match func(*task) bool) *task {
 // workOf returns the work for a range of a live job, or nil.
 func (l *Ledger) workOf(r plan.Range) *work { return l.jobs[r.Job].workAt(r.Stage) }
 
-// openStages ends some works of a job, and begins a work for each open stage without one.
+// openStages ends the given works of a job, and begins a work for each open stage that has none.
 func (l *Ledger) openStages(j *job, ended ...*work) {
 	j.works = slices.DeleteFunc(slices.Clone(j.works), func(k *work) bool { return slices.Contains(ended, k) })
 	if len(j.works) == 0 {
@@ -69,7 +69,7 @@ func (l *Ledger) cancelAll(j *job, reason string) {
 	}
 }
 
-// chooseOf is chooseWarm for the first work of a job that has a batch for the worker.
+// chooseOf calls chooseWarm for a job's open stages, and returns the first batch that it finds for the worker.
 func (l *Ledger) chooseOf(j *job, w *workers.Worker) (t *task, busy bool) {
 	for _, k := range l.worksFor(j, w) {
 		if !k.offered {
@@ -82,8 +82,8 @@ func (l *Ledger) chooseOf(j *job, w *workers.Worker) (t *task, busy bool) {
 	return t, busy
 }
 
-// worksFor returns a job's works in the order in which they get a worker's slot. In a pipeline, the last stage goes
-// first. But a stage that waits for this worker goes before those that can run elsewhere.
+// worksFor returns a job's open stages in the order in which they are offered a worker's slot. In a pipeline, the
+// last stage goes first. But a stage that waits for this worker goes before stages that can run elsewhere.
 func (l *Ledger) worksFor(j *job, w *workers.Worker) []*work {
 	if !j.oldest().inPipeline() {
 		return j.works
@@ -99,8 +99,8 @@ func (l *Ledger) worksFor(j *job, w *workers.Worker) []*work {
 	return append(loaded, others...)
 }
 
-// crampedOn reports whether a large batch would take a worker's free slots while other stages of its
-// job hold some. It would keep those few slots to its end, so it waits for the others.
+// crampedOn reports whether a large batch would get only some of a worker's slots, because other stages of its job
+// hold the rest. The batch would be stuck with those few slots until it ends, so it waits for the other stages.
 func (l *Ledger) crampedOn(t *task, w *workers.Worker) bool {
 	k := t.work
 	if k.job.leases == k.leases || w.Leases == 0 || w.Slots == 1 {

@@ -18,13 +18,13 @@ type task struct {
 	uncut    bool // it is a free range, and stands for the first batch in it
 
 	phase   taskPhase // only enter changes it
-	lease   *lease    // set exactly in taskLeased
-	retryAt plan.Time // set exactly in taskDelayed
+	lease   *lease    // set only in taskLeased, and always there
+	retryAt plan.Time // set only in taskDelayed, and always there
 
 	slots    slotRule
 	isolated bool // it may crash workers, so it runs alone
 	excluded exclusions
-	doubt    *doubt // about the host of its first failure; its parts share it. It may be nil
+	doubt    *doubt // about the host of its first failure; shared with its parts; may be nil
 	history
 	bisection
 }
@@ -36,17 +36,17 @@ type history struct {
 	lost         uint32 // how often in a row the task was lost with its worker
 	crashes      uint32 // how often its worker crashed
 	lastErr      attemptError
-	firstFailure plan.Time // of the task or of its original batch; 0 before
+	firstFailure plan.Time // of the task or its original batch; 0 if it has not failed
 	lastCall     bool      // the task is one record whose calls have used up their retries
 	ran          bool      // the task has started, and may not start again
 
-	noRoom    attemptError // the last failure of a worker that could start it, if that was a full disk
-	fullSince plan.Time    // when it first waited for room; 0 before
+	noRoom    attemptError // the last failure, if it was a full disk; ignores workers that couldn't start it
+	fullSince plan.Time    // when it first waited for room; 0 if it never has
 
 	firstRetry  uint32 // see Lease.first_retry
-	retryLogged uint64 // the number of facts with the one that postponed this retry
+	retryLogged uint64 // the number of facts up to and including the one that postponed this retry
 
-	takesAtLeast time.Duration // going by the attempts that were cut off when their workers left
+	takesAtLeast time.Duration // a lower bound, from attempts that were cut off when their workers left
 }
 
 // bisection is a task's place in the search for a bad record.
@@ -85,9 +85,9 @@ func (p taskPhase) String() string {
 
 // transitions lists the phases that may follow each phase.
 //
-// A waiting task becomes leased when a worker attaches with a lease for it (adopt). It is dropped
-// when a late attempt wins its range, or its stage ends. A task that has had its only attempt is
-// delayed where another would become ready (makeReady).
+// A waiting task becomes leased when a worker attaches with a lease for it (adopt). It is dropped when a late
+// attempt wins its range, or its stage ends. A task that has used its only attempt becomes delayed instead of
+// ready (makeReady).
 var transitions = [...][]taskPhase{
 	taskUndecided: {taskReady, taskLeased, taskDelayed, taskSuspect, taskParked, taskDropped},
 	taskReady:     {taskLeased, taskDelayed, taskParked, taskDropped}, // delayed or parked: checkExcluded
@@ -98,8 +98,8 @@ var transitions = [...][]taskPhase{
 	taskDropped:   {},
 }
 
-// enter is the one place where a task changes its phase. It keeps the stage's lists in step, and
-// clears the fields of the old phase. The caller sets the lease or the time of the new one.
+// enter is the only place where a task changes its phase. It updates the stage's lists, and clears the fields of
+// the old phase. The caller sets the lease or the retry time for the new phase.
 func (t *task) enter(next taskPhase) {
 	if !slices.Contains(transitions[t.phase], next) {
 		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", t.number, t.work.job.ID, t.phase, next))
@@ -127,7 +127,7 @@ func (k *work) readyIndex(t *task) int {
 	return i
 }
 
-// pending reports whether the task waits only for a worker or for its time.
+// pending reports whether the task waits only for a worker, or for its delay to pass.
 func (t *task) pending() bool { return t.phase == taskReady || t.phase == taskDelayed }
 
 // waitsForOthers reports whether the task waits for the outcomes of other batches.
@@ -137,7 +137,7 @@ func (t *task) waitsForOthers() bool { return t.phase == taskSuspect || t.phase 
 func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
 	k.job.batches++
 	t := &task{work: k, kind: k.kind(), from: from, to: to, number: k.job.batches}
-	for _, x := range k.duplicates { // programs name their files by the attempt number
+	for _, x := range k.duplicates { // continue the attempt numbers, which programs use in file names
 		if x.task.from < to && from < x.task.to {
 			t.tries = max(t.tries, x.task.tries)
 		}

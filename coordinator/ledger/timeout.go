@@ -10,10 +10,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// timeout is the time limit of an attempt at a batch; 0 for none. Streams, which wait for their
-// input, and commits have no limit from the operator.
+// timeout returns the time limit for an attempt at a batch, or 0 for none. The operator's limit doesn't apply to
+// commits, or to streams, which wait for their input.
 func (l *Ledger) timeout(t *task) time.Duration {
-	if t.work.role == roleSend { // it takes as long as the result is large, and the sink limits each epoch
+	if t.work.role == roleSend { // no limit: the time grows with the result, and the sink limits each epoch
 		return 0
 	}
 	limit := t.work.limits.GetTimeout().AsDuration()
@@ -32,8 +32,8 @@ func (l *Ledger) timeout(t *task) time.Duration {
 	return limit
 }
 
-// endOverdue ends the leases that a worker should have stopped itself. The ledger knows only
-// roughly when an attempt began, so it allows twice the limit and the time of a lease.
+// endOverdue ends the leases that a worker should have stopped itself. The ledger knows only roughly when an
+// attempt began, so it allows twice the time limit plus one lease time.
 func (l *Ledger) endOverdue(w *workers.Worker) {
 	if l.catchingUp() {
 		return

@@ -7,7 +7,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// timer calls a function at a time. The function checks whether it still applies.
+// timer calls a function at a given time. Timers can't be cancelled, so the function checks whether it is still
+// needed.
 type timer struct {
 	at  plan.Time
 	seq uint64     // orders timers with the same time
@@ -52,7 +53,7 @@ func (l *Ledger) fireTimers() {
 // orphaned reports whether a timer's job has ended.
 func (l *Ledger) orphaned(x timer) bool { return x.job != 0 && l.jobs[x.job] == nil }
 
-// schedule calls do in the first step at or after a time, before that step's event.
+// schedule arranges for do to be called in the first step at or after when, before that step's event is handled.
 func (l *Ledger) schedule(when plan.Time, do func()) { l.timers.add(timer{at: when, do: do}) }
 
 // scheduleJob is schedule for a job. If the job has ended by then, do is not called. The timer
@@ -62,7 +63,7 @@ func (l *Ledger) scheduleJob(j *job, when plan.Time, do func(*job)) {
 	l.timers.add(timer{at: when, job: id, do: func() { do(l.jobs[id]) }})
 }
 
-// tickAt asks for a step at a time.
+// tickAt requests a step at the given time.
 func (l *Ledger) tickAt(when plan.Time) { l.schedule(when, func() {}) }
 
 // sweepTimers is called when a job ends. Now and then it removes the timers of ended jobs,

@@ -8,21 +8,22 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A worker whose allocation ends gets only the batches that should finish before. An estimate from a batch's
-// size can be far too high, and no worker has more time than a fresh one. So a fresh worker also tries the
-// batches that merely may finish.
+// A worker whose allocation has an end time gets only batches that are expected to finish before then. However, an
+// estimate from a batch's size can be far too high, and no worker has more time left than a fresh worker. So a
+// fresh worker also tries batches that only might finish.
 
 const (
-	// A batch should finish if the time left is endMargin times its estimate, plus endSlack.
+	// A batch is expected to finish if the worker's time left is at least endMargin times the batch's estimate,
+	// plus endSlack.
 	endMargin = 1.25
 	endSlack  = time.Second
 	// freshDivisor makes a worker fresh for the first tenth of its life.
 	freshDivisor = 10
-	// longerDivisor makes a batch count as a twentieth longer each time that it is cut off.
+	// longerDivisor raises a batch's minimum duration by a twentieth each time that the batch is cut off.
 	longerDivisor = 20
 )
 
-// canFinish is canRun, and also checks the worker's time.
+// canFinish is like canRun, but also checks that the worker has enough time left.
 func (l *Ledger) canFinish(t *task, w *workers.Worker) why.Reason {
 	if r := l.canRun(t, w); r.Kind != why.Nothing || w.Until == 0 {
 		return r
@@ -65,7 +66,7 @@ func (t *task) usualTime(w *workers.Worker) time.Duration {
 	return time.Duration(min(float64(t.to-t.from)/speed, year) * 1e9)
 }
 
-// leastTime is the part of a batch's expected time that earlier attempts have shown.
+// leastTime returns a lower bound on a batch's duration, based on earlier attempts.
 func (t *task) leastTime(w *workers.Worker) time.Duration {
 	if t.work.durable.Batches == 0 {
 		return t.work.takesAtLeast

@@ -6,9 +6,8 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// A job is created before its client uploads the first file, so every object in the store belongs
-// to a job and is deleted with it. The job waits as long as uploads keep arriving. A new leader
-// starts that wait again.
+// A job is created before its client uploads the first file, so every object in the store belongs to a job and is
+// deleted with it. The job waits as long as uploads keep arriving. A new leader restarts the timeout.
 
 func (l *Ledger) fileArriving(e FileArriving) {
 	if j := l.jobs[e.Job]; j != nil {

@@ -14,7 +14,7 @@ import (
 const (
 	// worthASlot is the least work for which a slot is wanted.
 	worthASlot = 5 * time.Second
-	// reserveDivisor keeps a tenth of the time until FinishBy for failures and the last batches.
+	// reserveDivisor reserves a tenth of the time until FinishBy for failures and for the last batches.
 	reserveDivisor = 10
 )
 
@@ -22,11 +22,11 @@ const (
 // attempt repeats it.
 type activity struct {
 	running   []*lease      // each has a slot
-	long      int           // the running batches that are older than worthASlot
-	costly    int           // the long ones that are so even without the time on a shared link
+	long      int           // running batches that are older than worthASlot
+	costly    int           // long batches that are still long without the time on a shared link
 	waiting   int           // batches that wait at the coordinator, or at a busy worker
-	age       time.Duration // without the time on a shared link
-	positions plan.Position // like age, the sum over the running batches
+	age       time.Duration // total age of the running batches, without the time on a shared link
+	positions plan.Position // total positions of the running batches
 }
 
 func (l *Ledger) activityOf(k *work, at plan.Time) (a activity) {
@@ -63,8 +63,8 @@ type want struct {
 	running []*lease
 }
 
-// wantsOf divides at most that many leases among a job's open stages, the oldest first. A stage that waits
-// behind short batches wants none, because it soon gets their slots.
+// wantsOf divides up to most leases among a job's open stages, oldest first. A stage that waits behind short
+// batches wants no leases, because it will soon get their slots.
 func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 	long, given := 0, 0
 	for i, k := range j.works {
@@ -85,8 +85,8 @@ func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 	return wants
 }
 
-// leasesWanted returns how many batches of a stage should run at once. They include the long ones that run
-// now, and otherwise don't exceed most.
+// leasesWanted returns how many batches of a stage should run at once. The result is capped by the argument most,
+// but always covers the long batches that are running now.
 func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
 	j := k.job
 	switch {
@@ -117,8 +117,9 @@ func (l *Ledger) countUncut(k *work, most int) (n int) {
 	return n
 }
 
-// leasesForWork divides a job's remaining work by the time that each slot should work. Until a batch of the
-// stage has finished, the first long one shows that each batch is worth a slot.
+// leasesForWork returns a job's remaining work divided by the time that each slot should work. Before any batch of
+// the stage has finished, there is no estimate. One long-running batch is then taken as evidence that every batch
+// is worth a slot.
 func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
 	switch {
 	case k.runsSteps() && k.durable.Done.Size > 0:
@@ -131,9 +132,9 @@ func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
 	return math.Inf(1)
 }
 
-// secondsLeft estimates the slot time for the rest of a stage that has finished a batch, and for the later
-// stages. Rates that exclude idle time converge in few steps (V. Kalavri et al., Three steps is all you need,
-// OSDI 2018).
+// secondsLeft estimates the slot time needed for the rest of a stage and for the later stages. The stage must have
+// finished a batch. The estimate uses rates that exclude idle time, which converge in few steps (V. Kalavri et
+// al., Three steps is all you need, OSDI 2018).
 func (k *work) secondsLeft(a activity) float64 {
 	g := k.durable
 	perPosition := g.Elapsed.Seconds() / float64(g.Done.Size)
@@ -153,8 +154,8 @@ func (k *work) secondsLeft(a activity) float64 {
 	return perPosition * left
 }
 
-// timePerSlot returns how much of a job's work each slot should get. With FinishBy, that is as many whole
-// batches as end in time.
+// timePerSlot returns how much of a job's work each slot should get. With FinishBy, that is as many whole batches
+// as can finish before the deadline.
 func (l *Ledger) timePerSlot(k *work, at plan.Time) time.Duration {
 	by, began := plan.Time(k.job.Settings.FinishBy), k.job.Began()
 	if by == 0 {
@@ -170,8 +171,9 @@ func (k *work) meanBatchTime() time.Duration {
 	return k.durable.Elapsed / time.Duration(max(k.durable.Batches, 1))
 }
 
-// leasesForRate returns how many leases a stage's rates keep busy: the time of a call, divided by the time
-// between two calls. The measured time includes waiting for permits, so it is ignored while a call waits.
+// leasesForRate returns how many leases a stage's rate limits can keep busy: the duration of a call, divided by
+// the interval between two calls. The measured duration includes waiting for permits, so it is ignored while a
+// call is waiting.
 func (k *work) leasesForRate(a activity) float64 {
 	most := math.Inf(1)
 	for step, r := range k.job.rates {

@@ -15,21 +15,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The times of a closed loop, in seconds.
+// The simulated pool's start delay and idle timeout, in seconds.
 const startDelay, idleExit = 2, 5
 
-// loopCase is a job that runs on one pool, from no workers to none. Times are in seconds.
+// loopCase is a job that runs on one pool, which starts and ends with no workers. Times are in seconds.
 type loopCase struct {
 	name         string
 	submit, plan string // arguments as in a script
 	stages       []int  // the slot time of each stage
-	max, life    int    // of the pool, and of each worker; 0 for no limit
+	max, life    int    // the pool's maximum size, and each worker's lifetime; 0 for no limit
 
-	most, mostBy int // the most workers wanted, and the latest time at which they first are
+	most, mostBy int // the peak of wanted workers, and the deadline for reaching it
 	endsBy       int
 }
 
-// loop plays the pool and its workers, which have one slot each.
+// loop simulates the pool and its workers, which have one slot each.
 type loop struct {
 	loopCase
 	h                  *harness
@@ -41,7 +41,7 @@ type loopWorker struct {
 	name     string
 	attaches int
 	lease    *workpb.Lease // nil while it is idle
-	since    int           // of the lease, or of being idle
+	since    int           // when it got its lease, or became idle
 }
 
 // do passes a line of a script to the ledger, and hands out the grants.
@@ -58,7 +58,7 @@ func (p *loop) step(e ledger.Event) {
 	}
 }
 
-// takes returns the seconds of a lease.
+// takes returns how many seconds a lease takes.
 func (p *loop) takes(x *workpb.Lease) int {
 	r := x.Range
 	if r.Stage == 0 {
@@ -67,7 +67,7 @@ func (p *loop) takes(x *workpb.Lease) int {
 	return p.stages[r.Stage-1] * int(r.To-r.From) / int(p.h.l.State().Job(1).Stages[r.Stage].Width)
 }
 
-// work plays one second of a worker.
+// work simulates one second of a worker.
 func (p *loop) work(w *loopWorker) {
 	switch age := p.now - w.since; {
 	case p.now < w.attaches:
@@ -96,7 +96,7 @@ func (p *loop) work(w *loopWorker) {
 	}
 }
 
-// run plays until no worker is left, and returns the workers wanted in each second.
+// run simulates until no worker is left, and returns the number of wanted workers in each second.
 func (p *loop) run(t *testing.T) (history []int) {
 	p.h = newHarness(t)
 	p.do("submit %s", p.submit)

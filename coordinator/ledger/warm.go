@@ -9,9 +9,9 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// A worker ends an idle process when another job's process needs its slot or GPU. If two jobs changed
-// places after each batch, they would load their models for each batch. So a new process gets a time
-// slice, in which its stage goes before the stages that would displace it.
+// A worker ends an idle process when another job's process needs its slot or GPU. If two jobs alternated after
+// each batch, they would reload their models for every batch. So a new process gets a time slice, during which its
+// stage takes precedence over the stages that would displace it.
 
 // A time slice is slicePerLoad times the process's loading time, within these bounds.
 const (
@@ -20,8 +20,8 @@ const (
 	maxSlice     = 5 * time.Minute
 )
 
-// idleProcess is a process that a worker probably keeps from a finished lease. A wrong guess costs only
-// a load.
+// idleProcess is a process that a worker has probably kept from a finished lease. If the guess is wrong, the only
+// cost is loading the function again.
 type idleProcess struct {
 	work     *work
 	gpus     needs.Devices
@@ -61,7 +61,7 @@ func (l *Ledger) endProcesses(k *work) {
 	if k.needs.Warm == 0 {
 		return
 	}
-	if !k.job.Phase.Over() { // JobEnded includes it
+	if !k.job.Phase.Over() { // at the job's end, JobEnded has the same effect
 		l.order(StageEnded{k.job.ID, k.stage})
 	}
 	for _, w := range k.group.members {
@@ -81,10 +81,10 @@ func (l *Ledger) chooseWarm(k *work, w *workers.Worker) (t *task, busy bool) {
 	h := l.loads[w]
 	other := func(x *lease) bool { return x.task.work != k && x.task.work.needs.Warm > 0 }
 	if w.Demand() == workers.Ahead && slices.ContainsFunc(h.leases, other) {
-		return nil, true // a waiting lease takes any slot that becomes free
+		return nil, true // don't queue a lease: it would take whichever slot becomes free
 	}
 	for _, p := range h.idle {
-		displaced := p.work.job != k.job || p.work == k // the stages of one job keep their processes
+		displaced := p.work.job != k.job || p.work == k // stages of the same job don't displace each other
 		if displaced && l.now < p.sliceEnd && p.work.job.Settings.Priority >= k.job.Settings.Priority {
 			if t, _ := l.choose(p.work, w); t != nil {
 				return t, false

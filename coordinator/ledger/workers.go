@@ -55,13 +55,13 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	l.newWork = true
 }
 
-// unheldEnding returns how the leases end that a worker doesn't report when it attaches. The worker's
-// earlier state is nil if it is unknown.
+// unheldEnding returns the ending for the leases that a worker no longer reports when it attaches. The argument
+// before is the worker's earlier state, or nil if that is unknown.
 func unheldEnding(before *workers.Worker, h workers.Hello) ending {
 	switch {
 	case before == nil:
 		return lost
-	case before.Incarnation == h.Incarnation: // their grants never arrived
+	case before.Incarnation == h.Incarnation: // same process, so the grants never arrived
 		return returned
 	case !before.ReplacedBy(h):
 		return lost
@@ -102,7 +102,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *workpb.HeldLease) bool {
 	x.gpus = needs.Devices(h.Gpus) & allGPUs(w)
 	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
 	x.ranUnseen = h.Started
-	if h.ReleasedFrom > 0 && t.runsOnce() { // the log may still have its whole range
+	if h.ReleasedFrom > 0 && t.runsOnce() { // log the shorter range; the log may still have the original
 		l.logStart(x)
 	}
 	return true
@@ -132,19 +132,20 @@ func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
 	}
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
-		if plan.SearchesBadRecord(h.Kind) { // it has attempts of its own, as in changeKind
+		if plan.SearchesBadRecord(h.Kind) { // a search gets its own attempts, as in changeKind
 			t.spent = 0
 		}
 	}
-	if int(h.Slots) > k.needs.Slots(w.Slots) && !l.spreads(t) && !t.isolated { // the log doesn't say which batches need all of the memory
+	// Infer the slot rule from the lease, because the log doesn't say which batches need all of the memory.
+	if int(h.Slots) > k.needs.Slots(w.Slots) && !l.spreads(t) && !t.isolated {
 		t.slots = allSlots
 	}
 	return t
 }
 
-// withhold keeps back the positions of an inherited job that the previous leader may have leased,
-// until that leader's workers have reported. Other jobs start at once: a job that is new or still
-// uploading has no old leases, and a retry makes them void.
+// withhold keeps back the positions of an inherited job that the previous leader may have leased, until that
+// leader's workers have reported. Other jobs can start at once: a new or still uploading job has no old leases,
+// and a retry voids a job's old leases.
 func (l *Ledger) withhold(j *job) {
 	if len(l.awaited) == 0 || j.Uploading {
 		return
@@ -168,8 +169,8 @@ func (l *Ledger) stopAwaiting(id plan.WorkerID) {
 	}
 }
 
-// endGrace releases the withheld ranges. All workers of the previous leader have reported their
-// leases, or had the time to.
+// endGrace releases the withheld ranges. By now, all workers of the previous leader have reported their leases, or
+// have had enough time to do so.
 func (l *Ledger) endGrace() {
 	clear(l.awaited)
 	l.interruptUnreported()
@@ -217,7 +218,7 @@ func (l *Ledger) checkLiveness(w *workers.Worker) {
 	l.notifyWorker(w)
 	if w.Dead(l.now) {
 		l.endAll(w, func(*lease) bool { return true }, func(x *lease) {
-			l.fleet.Silence(w)                                              // if gossip changes its mind, the same batch must not be lost there again
+			l.fleet.Silence(w)                                              // no new leases until it is heard from, even if gossip changes its mind
 			l.revoke(x, "the worker is silent, and gossip reports it dead") // it may only be suspended
 			l.end(x, lost, "")
 		})
@@ -264,14 +265,14 @@ func (l *Ledger) goneAt(w *workers.Worker) plan.Time {
 // scheduleCheck sets a worker's timer to the next time at which its state can change by itself.
 func (l *Ledger) scheduleCheck(w *workers.Worker) {
 	next := w.TrialAt()
-	if recheck := w.RecheckAt(); recheck > l.now { // else checkLiveness has run
+	if recheck := w.RecheckAt(); recheck > l.now { // otherwise checkLiveness has already run
 		next = min(next, recheck)
 	}
 	h := l.loadOf(w)
 	if len(h.leases) > 0 {
 		next = min(next, l.deadline(h.leases[0])) // the oldest expires first
 	}
-	if gone := l.goneAt(w); gone > l.now || w.Leases == 0 { // else the end of a lease brings the next check
+	if gone := l.goneAt(w); gone > l.now || w.Leases == 0 { // otherwise the end of a lease triggers the next check
 		next = min(next, gone)
 	}
 	if next < h.due {
@@ -305,7 +306,7 @@ func (l *Ledger) workerDue(w *workers.Worker) {
 	l.scheduleCheck(w)
 }
 
-// wake makes match feed a worker at the end of the step.
+// wake marks a worker, so that match offers it leases at the end of the step.
 func (l *Ledger) wake(w *workers.Worker) { l.woken = append(l.woken, w) }
 
 func (l *Ledger) notifyWorker(w *workers.Worker) { l.order(WorkerChanged{w.Worker}) }

@@ -47,7 +47,7 @@ func eachStore(b *testing.B, run func(*testing.B, store.Store)) {
 	b.Run("folder", func(b *testing.B) { run(b, synced{store.NewMemory(), b.TempDir()}) })
 }
 
-// leader is an owner without a ledger.
+// leader owns a log, as the coordinator's owner goroutine does, but has no ledger.
 type leader struct {
 	*Log
 	leads   bool

@@ -143,8 +143,8 @@ func (a *audit) readEntries(ctx context.Context, names []string) error {
 	return nil
 }
 
-// reach advances to entry n over entries that the listing lacks. Each was written during the
-// listing, is covered by a snapshot, or is missing.
+// reach advances to entry n, across entries that the listing doesn't contain. Each such entry was either written
+// during the listing, is covered by a snapshot, or is missing.
 func (a *audit) reach(ctx context.Context, n consensus.Number) error {
 	for a.place.Number < n && !a.broken {
 		next := a.place.Number + 1

@@ -150,7 +150,7 @@ func (l *testLog) checkOpen(readable bool) {
 	}
 }
 
-// A coordinator that has stopped at a damaged entry says when it can go on.
+// A coordinator that has stopped at a damaged entry reports when the entry is repaired and it can continue.
 func TestARepairedEntryResumesTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newTestLog(t)
@@ -165,7 +165,7 @@ func TestARepairedEntryResumesTheLog(t *testing.T) {
 	})
 }
 
-// The only usable snapshot is read once more, and is named if it stays damaged.
+// The only usable snapshot is read a second time, and is reported if it is still damaged.
 func TestTheLastSnapshotIsDamaged(t *testing.T) {
 	for _, reads := range []int{1, storetest.Always} {
 		synctest.Test(t, func(t *testing.T) {
@@ -191,7 +191,7 @@ func TestASweepKeepsTheLastIntactSnapshot(t *testing.T) {
 		b := openNode(t, l, "b")
 		b.lead()
 		b.Snapshot(func() []byte { return nil })
-		for _, fact := range []string{"1", "2"} { // the snapshot follows the first, and the sweep the second
+		for _, fact := range []string{"1", "2"} { // the snapshot follows the first fact, and the sweep the second
 			b.commit(fact)
 			synctest.Wait()
 		}

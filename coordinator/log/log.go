@@ -55,7 +55,7 @@ import (
 // Options are a coordinator's settings for the log.
 type Options struct {
 	Writer        string // the coordinator's address; at most 255 bytes
-	SnapshotBytes int    // the least bytes of entries between two snapshots; 0 is 1 MiB
+	SnapshotBytes int    // the minimum bytes of entries between two snapshots; 0 means 1 MiB
 	Secured       bool   // mark the log before writing to it; see [Secured]
 	Logger        *slog.Logger
 }
@@ -112,7 +112,7 @@ func (l *Log) Close() {
 	l.work.Wait()
 }
 
-// Ready receives when Turn should be called.
+// Ready returns a channel that receives a value when Turn should be called.
 func (l *Log) Ready() <-chan struct{} { return l.ready }
 
 func (l *Log) signal() {
@@ -122,8 +122,8 @@ func (l *Log) signal() {
 	}
 }
 
-// Turn starts writing the appended facts, unless a write is running. It returns the news in order.
-// They are valid until the next call.
+// Turn starts writing the appended facts, unless a write is running. It returns the log's events (news) in order.
+// The result is valid until the next call.
 func (l *Log) Turn() []consensus.News {
 	l.news = l.news[:0]
 	for {
@@ -165,8 +165,9 @@ func (l *Log) do(o consensus.Order) {
 	}
 }
 
-// Lead asks to lead once the log is read to its end: in a term, or in the next one for 0. The
-// answer is Leading, or Deposed if another coordinator writes or has begun that term.
+// Lead asks to become the leader once the log is read to its end. It asks for the given term, or for the next term
+// if term is 0. The answer is Leading, or Deposed if another coordinator is writing or has already begun that
+// term.
 func (l *Log) Lead(term consensus.Term) {
 	l.machine.Lead(term)
 	l.signal()
@@ -179,8 +180,8 @@ func (l *Log) Append(facts ...[]byte) {
 	l.signal()
 }
 
-// Promise returns a mark. When the mark is durable, so are all facts appended before, and this
-// coordinator still led after the call.
+// Promise returns a mark. Once the mark is durable, all facts appended before the call are durable too, and this
+// coordinator is known to have still been the leader after the call.
 func (l *Log) Promise() consensus.Number {
 	defer l.signal()
 	return l.machine.Promise()
@@ -192,8 +193,8 @@ func (l *Log) Position() (consensus.Name, consensus.Number) { return l.machine.P
 // WantsSnapshot reports whether to call Snapshot.
 func (l *Log) WantsSnapshot() bool { return l.machine.WantsSnapshot() }
 
-// Snapshot takes a function that encodes the state after all appended facts. Another goroutine
-// calls it when those facts are durable. Older entries are deleted later.
+// Snapshot takes a function that encodes the state after all appended facts. Another goroutine calls the function
+// when those facts are durable. Older entries are deleted later.
 func (l *Log) Snapshot(state func() []byte) {
 	l.machine.Snapshot(state)
 	l.signal()

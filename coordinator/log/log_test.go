@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// node is an owner whose ledger is a list of facts.
+// node owns a log. Its ledger is just a list of facts.
 type node struct {
 	*Log
 	t       *testing.T

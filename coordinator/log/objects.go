@@ -17,8 +17,8 @@ const (
 	entryTimeout    = 30 * time.Second
 	snapshotTimeout = 10 * time.Minute // also for a sweep
 	requestsAtOnce  = 16
-	// lowSpace is the free space above the reserve, in bytes, below which the log is kept
-	// short. It is the size of the largest submission.
+	// lowSpace is the threshold for a nearly full store, in bytes of free space beyond the reserve. Below it, the
+	// log is kept short. It equals the size of the largest submission.
 	lowSpace = 64 << 20
 )
 
@@ -78,7 +78,7 @@ func (s *objects) warn(ctx context.Context, what string, err error) {
 	}
 }
 
-// fetch reads entries, and returns those before the first that is missing.
+// fetch reads consecutive entries, and returns them up to the first missing entry.
 func (s *objects) fetch(ctx context.Context, o consensus.Fetch) ([][]byte, error) {
 	names := make([]string, o.Count)
 	for i := range names {

@@ -10,9 +10,9 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// securedMark is an empty object that marks the log of a cluster with certificates. It lies
-// among the entries, so every backup has it and a full store has room for it. It is not a
-// fact, because a coordinator must know it before it listens, even if the log is damaged.
+// securedMark is an empty object that marks the log of a cluster with certificates. It is stored among the
+// entries, so every backup includes it, and even a full store has room for it. It is not a fact, because a
+// coordinator must check it before it starts listening, even if the log is damaged.
 const securedMark = consensus.Prefix + "secured"
 
 // Secured reports whether a coordinator with certificates has written to the log in a store.

@@ -42,8 +42,8 @@ type Message []byte
 // pooledBytes is the smallest buffer that gRPC returns to its pool.
 const pooledBytes = 1<<10 + 1
 
-// Tracked is an encoded message that calls Written when gRPC has written or dropped it. A
-// connection that breaks may omit the call. Several messages may share their Data.
+// Tracked is an encoded message that calls Written when gRPC has written or dropped it. If the connection breaks,
+// Written may never be called. Several messages may share their Data.
 type Tracked struct {
 	Data    []byte
 	Written func()
@@ -68,7 +68,7 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	}
 	if m, ok := v.(*Tracked); ok {
 		data := m.Data
-		if mem.IsBelowBufferPoolingThreshold(cap(data)) { // gRPC would not call Put
+		if mem.IsBelowBufferPoolingThreshold(cap(data)) { // gRPC would not call Put for so small a buffer
 			data = append(make([]byte, 0, pooledBytes), data...)
 		}
 		return mem.BufferSlice{mem.NewBuffer(&data, m)}, nil

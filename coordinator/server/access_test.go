@@ -183,7 +183,7 @@ next:
 	return found
 }
 
-// The audit log has the caller, subject and origin of each change, also of a refused one.
+// The audit log has the caller, subject and origin of each change, including refused changes.
 func TestChangesAreAudited(t *testing.T) {
 	log := &logBuffer{}
 	s, dir := startSecured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
@@ -244,7 +244,8 @@ func TestFloodBlocksNoOtherClient(t *testing.T) {
 	flood.Wait()
 }
 
-// A leader asks its standby how far it has read the log, with a coordinator's certificate.
+// A coordinator's certificate permits DescribeCoordinator, because a leader asks its standby how far it has read
+// the log.
 func TestACoordinatorMayDescribeAnother(t *testing.T) {
 	s, dir := startSecured(t, func(*Config) {})
 	peer := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"peer": identity.Coordinator})["peer"])

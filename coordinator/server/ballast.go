@@ -2,8 +2,8 @@ package server
 
 import "os"
 
-// The ballast has many pieces, because the runtime clears all of an allocation that overlaps freed
-// memory.
+// The ballast is allocated in many pieces. If any part of an allocation reuses freed memory, the runtime zeroes
+// the whole allocation, which would make it resident.
 const ballastPieces, pieceBytes = 64, 1 << 20
 
 // ballast returns memory that is never touched, and so uses no RAM. It raises the garbage

@@ -25,11 +25,11 @@ func (s *Server) checkSecured(ctx context.Context) error {
 	return err
 }
 
-// checkAdvertised rejects the address of another coordinator. It runs before this process listens,
-// so any answer comes from another process.
+// checkAdvertised returns an error if another coordinator already uses the advertised address. It runs before this
+// process listens, so any answer comes from another process.
 func (s *Server) checkAdvertised(peers []grpc.DialOption) error {
 	if s.config.Advertise == "" {
-		return nil // it advertises the port that it binds
+		return nil // no conflict is possible: it advertises the port that it binds
 	}
 	ctx := context.Background()
 	addresses, err := gossip.AdvertisedAddresses(ctx, s.config.Advertise, s.config.Listen)

@@ -16,16 +16,17 @@ import (
 const (
 	// maxHandshakes bounds the connections whose peer is not known yet.
 	maxHandshakes = 2_048
-	// workerConnections is how many connections are allowed for each worker: one for its
-	// session, one for the store, and one that replaces either.
+	// workerConnections is how many connections are allowed for each worker: one for its session, one for the
+	// store, and a spare for reconnecting.
 	workerConnections = 3
-	// connectionBytes is how much of --max-memory allows a name one more connection.
+	// connectionBytes scales the connection limit with --max-memory: a caller may have one connection for every
+	// connectionBytes.
 	connectionBytes = 512 << 10
 )
 
-// limitConnections limits the listener, and returns the options that the gRPC server needs for
-// that. Handshakes get an eighth of the process's files and known peers get half. The rest is
-// for the store, gossip and metrics.
+// limitConnections limits the listener's connections, and returns the options that the gRPC server needs for this.
+// Handshakes get an eighth of the process's file descriptors, and known peers get half. The rest is for the store,
+// gossip and metrics.
 func (s *Server) limitConnections() []grpc.ServerOption {
 	files := connlimit.MaxFiles()
 	limited := connlimit.Listen(s.listener, min(files/8, maxHandshakes), files/2, s.config.Logger)
@@ -52,8 +53,8 @@ func (c connections) HandleConn(ctx context.Context, event stats.ConnStats) {
 	}
 }
 
-// limit returns how many connections a caller may have. All workers of a cluster may share one
-// host without TLS, or one certificate that is not bound to a worker's name.
+// limit returns how many connections a caller may have. The limit is higher for a caller that may stand for all
+// workers of a cluster: a host without TLS, or a certificate that is not bound to one worker's name.
 func (c connections) limit(ctx context.Context) int {
 	if identity.Require(ctx, identity.Worker) == nil && identity.RequireName(ctx, "") == nil {
 		return c.perName + c.perFleet

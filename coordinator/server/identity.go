@@ -30,7 +30,7 @@ type identityService struct {
 	signer *identity.Signer // nil without the key
 }
 
-// RenewCertificate signs a certificate that permits what the caller's does.
+// RenewCertificate signs a new certificate with the same permissions as the caller's certificate.
 func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCertificateRequest) (*pb.RenewCertificateResponse, error) {
 	if s.signer == nil {
 		return nil, errNoCAKey
@@ -102,7 +102,7 @@ func (s *Server) coordinators() identity.Addresses {
 	return all
 }
 
-// renewOwn renews the coordinator's certificate if that is due and the CA's key is here.
+// renewOwn renews the coordinator's own certificate if renewal is due and this coordinator has the CA's key.
 func (s *Server) renewOwn() {
 	if s.config.CAKey == "" {
 		return

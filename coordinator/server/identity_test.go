@@ -68,8 +68,8 @@ func (n newcomer) refresh(name string) error {
 	return n.Refresh(testContext(n.T), name, slog.New(slog.DiscardHandler), n.dial)
 }
 
-// A token alone permits nothing. Its certificate has the token's role, and a worker may attach only
-// under the certificate's name.
+// A token alone permits nothing. The certificate that it is exchanged for has the token's role, and a worker may
+// attach only under that certificate's name.
 func TestTokenIsExchangedForACertificate(t *testing.T) {
 	c, dir := signingConfig(t)
 	s, _ := start(t, c)

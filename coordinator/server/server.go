@@ -52,25 +52,25 @@ type Config struct {
 	// CAKey is the key file of a CA in TLS.CA. With it, the coordinator signs certificates for
 	// callers that have a certificate or a token.
 	CAKey string
-	// CertValid is how long those certificates are valid: 7 days.
+	// CertValid is how long the certificates that the coordinator signs are valid. The default is 7 days.
 	CertValid time.Duration
 	// GossipKeyFile holds the keys that encrypt gossip. Without it, gossip is not encrypted.
 	GossipKeyFile string
-	// LeaseKeyFile holds the keys that seal leases; lease.key beside TLS.Key when empty.
-	// It is not used without TLS.
+	// LeaseKeyFile holds the keys that seal leases. The default is lease.key in the folder of TLS.Key. It is not
+	// used without TLS.
 	LeaseKeyFile string
-	// ShareStore lets workers open the store themselves although there is TLS.
+	// ShareStore lets workers open the store directly, even with TLS.
 	ShareStore bool
-	// GossipProfile is lan, wan or local; chosen from the address when empty.
+	// GossipProfile is lan, wan or local. If it is empty, it is chosen from the address.
 	GossipProfile string
-	// Insecure allows other users and addresses beyond loopback without TLS or a gossip key.
+	// Insecure allows access by other users, and addresses beyond loopback, without TLS or a gossip key.
 	Insecure bool
 	// Watch has the addresses for metrics and profiles.
 	Watch telemetry.Addresses
 	// Version is the program's version.
 	Version string
-	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the ones
-	// here. The server sets its fields for the store and for peers.
+	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the fields of this
+	// Config. The server fills in its fields for the store and for peers.
 	Coordinator coordinator.Config
 	// Logger gets a line for each state change. Nil means slog's default.
 	Logger *slog.Logger
@@ -204,7 +204,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// check rejects invalid addresses, and unprotected ones without Insecure.
+// check rejects invalid addresses. Unless Insecure is set, it also rejects unprotected addresses.
 func (c Config) check() error {
 	if err := errors.Join(checkAddress("Listen (--listen)", c.Listen), checkAddress("Gossip (--gossip)", c.Gossip)); err != nil {
 		return err
@@ -267,7 +267,7 @@ func (s *Server) openStore() (err error) {
 	case where == "":
 		err = s.ownFolder()
 	case !location.IsURL(where):
-		s.config.Store, err = filepath.Abs(where) // workers may open it, too
+		s.config.Store, err = filepath.Abs(where) // absolute, because workers may open the store too
 	}
 	if err != nil {
 		return err

@@ -257,7 +257,7 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 		t.Fatalf("the standby: got %v, want NotLeader with the leader's address", err)
 	}
 	<-entries
-	go client.Submit(ctx, catJob(), "key") // the answer may be lost, but not the job
+	go client.Submit(ctx, catJob(), "key") // the answer may be lost, but the job must not be
 	<-entries
 	stop()
 	for {

@@ -64,7 +64,7 @@ func TestAWorkersNameBelongsToOneCertificate(t *testing.T) {
 		t.Helper()
 		conn := as(thief, identity.Worker)
 		_, _, err := attach(ctx, conn, "w1")
-		for err != nil && api.CodeOf(err) == api.NotLeader { // health changes a moment earlier
+		for err != nil && api.CodeOf(err) == api.NotLeader { // the health check passes a moment before calls do
 			_, _, err = attach(ctx, conn, "w1")
 		}
 		if err == nil || !strings.Contains(err.Error(), "the certificate of honest") {
@@ -159,7 +159,8 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 		Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}},
 	}, nil))
 	try("honest", true, list, remote.Read)
-	try("honest", false, output.FileListName(lease.Range, lease.Fence), remote.Create) // only a planner writes one
+	// Only a planning lease may write a file list.
+	try("honest", false, output.FileListName(lease.Range, lease.Fence), remote.Create)
 	own := output.Name(lease.Range, lease.Fence)
 	try("thief", false, own, remote.Create, remote.Read, remote.Delete)
 	try("honest", true, own, remote.Create, remote.Read, remote.Delete, remote.Create)

@@ -22,7 +22,7 @@ func Explained(v why.Job, waits []why.Reason) *workpb.ExplainJobResponse {
 	if v.Plan != nil {
 		m.Fragments = int64(v.Fragments)
 		m.Plan, m.StepLimits = shown(v.Plan), v.StepLimits()
-		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() { // its only fragment stands for the checkpoints
+		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() { // a stream's only fragment is a placeholder for its checkpoints
 			inputs := streamInputs(Spec(v.Spec).GetSource())
 			m.Fragments, m.Plan.Fragments, m.Cutting = int64(len(inputs)), inputs[:min(len(inputs), MaxShown)], nil
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// Worker converts the ledger's view of a worker. Skew is that of the ledger's state.
+// Worker converts the ledger's view of a worker for clients. The argument skew is the ledger's State.Skew.
 func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 	w := &pb.Worker{
 		Name:           string(v.Worker.Worker),
@@ -49,7 +49,7 @@ func timestampOrNil(t plan.Time, skew plan.Duration) *timestamppb.Timestamp {
 	return Timestamp(t.Add(skew))
 }
 
-// MatchingWorkers returns the workers that have a filter's state and text. It ignores Skip.
+// MatchingWorkers returns the workers that match a filter's state and search text. It ignores the filter's Skip.
 func MatchingWorkers(all []*pb.Worker, filter *pb.WorkerFilter) (matching []*pb.Worker) {
 	search := strings.ToLower(filter.GetSearch())
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }

@@ -43,15 +43,14 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 	}
 }
 
-// retainedUnordered is the size up to which an unordered result stays after it was read, for a retry.
+// retainedUnordered is the size up to which an unordered result is kept for a retry after it has been read.
 const retainedUnordered = 256 << 20
 
 // InlineSpecBytes is the largest spec, with its list of uploads, that the ledger holds.
 const InlineSpecBytes = 64 << 10
 
-// Shorten takes the large fields out of the event of a large request. It returns them as an
-// encoded JobContext, or nil for a small request. The coordinator needs none of these fields,
-// except for the uploads.
+// Shorten removes the large fields from the event of a large request. It returns them as an encoded JobContext, or
+// nil for a small request. The coordinator needs none of these fields, except for the uploads.
 func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	if len(e.Spec)+len(e.Uploads) <= InlineSpecBytes {
 		return nil
@@ -68,7 +67,8 @@ func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	return encoded
 }
 
-// Revision converts a job's changed spec and uploads for the ledger. Large is as for Shorten.
+// Revision converts a job's changed spec and uploads for the ledger. The result large holds the large fields, like
+// the result of Shorten.
 func Revision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.Revision, large []byte) {
 	s, now := plan.Copy(old), Settings(spec)
 	s.Priority, s.Weight, s.Delay, s.Labels = now.Priority, now.Weight, now.Delay, now.Labels
@@ -155,8 +155,8 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 	return s
 }
 
-// planRequires returns the processors that a worker needs to plan a job. Planning binds queries,
-// asks functions for their columns, and looks at the files where programs may run.
+// planRequires returns the processors that a worker needs to plan a job. Planning binds queries and asks functions
+// for their columns. It must also look at the files from a worker that can run the job's programs.
 func planRequires(spec *pb.JobSpec) []string {
 	var requires []string
 	for _, s := range jobspec.Stages(spec) {

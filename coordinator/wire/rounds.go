@@ -6,18 +6,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// roundPositions is the number of positions that a round counts for in a job's progress.
+// roundPositions is how many positions each round contributes to a job's progress.
 const roundPositions = 1000
 
-// withRounds returns a job's progress with the earlier and the later rounds. The time left is unknown
-// if `until` can end them early.
+// withRounds returns a job's progress over all rounds of its iteration, not only the current round. The remaining
+// time is unknown if `until` can end the iteration early.
 func withRounds(v why.Job) why.Stats {
 	s, step := v.Stats, nextRepeat(v)
 	if s.Total == 0 || step == nil {
 		return s
 	}
 	current := float64(s.Done) / float64(s.Total)
-	s.Done = max(positions(float64(v.Round(step)-1)+current)-1, 0) // the round's end is still to run
+	s.Done = max(positions(float64(v.Round(step)-1)+current)-1, 0) // minus 1: the round's last step has yet to run
 	s.Total, s.Remaining = positions(float64(step.GetMaxRounds())), -1
 	if s.Done > 0 && !step.GetUntil() {
 		s.Remaining = s.TimeFor(float64(s.Total-s.Done) / float64(s.Done))

@@ -16,11 +16,12 @@ import (
 const (
 	// maxTitle limits Job.title, in bytes.
 	maxTitle = 100
-	// titleSource is how many bytes of a stage are read for a title. Most of them may be indentation.
+	// titleSource is how many bytes of a stage's text are read to make a title. It exceeds maxTitle because much
+	// of the text may be indentation.
 	titleSource = 1_000
 )
 
-// Title returns a job's name, or else the start of its stages.
+// Title returns a job's name, or else a summary of its stages.
 func Title(j *state.Job) string {
 	if j.Settings.Summary != "" {
 		return j.Settings.Summary
@@ -29,7 +30,8 @@ func Title(j *state.Job) string {
 	return protocol.Clip(string(name), maxTitle)
 }
 
-// Summary returns the start of a job's stages in one line, without secrets. A job with a name needs none.
+// Summary returns the beginning of a job's stages as one line, without secrets. A job with a name needs no
+// summary.
 func Summary(spec *pb.JobSpec) string {
 	if spec.GetName() != "" {
 		return ""

@@ -57,11 +57,11 @@ func Job(v why.Job, id string) *pb.Job {
 		DeadLettersDropped: v.LettersDropped(),
 		HasEarlierResult:   v.HasEarlierResult(),
 	}
-	if len(j.Stats.Counters.GetNotes()) > 0 { // they are in j.Notes
+	if len(j.Stats.Counters.GetNotes()) > 0 { // these notes are already in j.Notes
 		j.Stats.Counters = plan.Copy(j.Stats.Counters)
 		j.Stats.Counters.Notes = nil
 	}
-	if len(j.Stats.Stream.GetNotes()) > 0 { // and so are these
+	if len(j.Stats.Stream.GetNotes()) > 0 { // these notes are in j.Notes too
 		j.Stats.Stream = plan.Copy(j.Stats.Stream)
 		j.Stats.Stream.Notes = nil
 	}
@@ -185,7 +185,7 @@ func notes(v why.Job) []*pb.Note {
 	return parts
 }
 
-// retryNotes warns if a retry can't simply run what an ended job lacks.
+// retryNotes returns a warning if retrying an ended job would do anything other than run just the missing work.
 func retryNotes(j *state.Job) []*pb.Note {
 	switch {
 	case j.NeedsRebuild():
@@ -199,7 +199,7 @@ func retryNotes(j *state.Job) []*pb.Note {
 	if stage == 0 && j.RetryAppends() {
 		return []*pb.Note{note.RetryAppends.New()}
 	}
-	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.Spec)) != nil { // named files stay
+	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.Spec)) != nil { // named files are kept, so no call is repeated
 		return nil
 	}
 	return []*pb.Note{note.RetryRepeats.New()}

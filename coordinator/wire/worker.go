@@ -1,6 +1,6 @@
-// Package wire is the ledger's edge. It turns requests into events, and enforces the limits on
-// a worker's messages, because the ledger keeps them. It also builds the messages that show jobs and
-// workers to clients. The ledger decides what the events lead to.
+// Package wire converts between the protocol's messages and the ledger. It turns requests into events, and
+// enforces the limits on a worker's messages, because the ledger keeps them. It also builds the messages that show
+// jobs and workers to clients. The ledger decides what the events lead to.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package wire
@@ -25,7 +25,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Attached converts an attach into a ledger event. It changes the message's leases and outcomes.
+// Attached converts an Attach message into a ledger event. It modifies the message's leases and outcomes in place.
 func Attached(a *workpb.Attach) ledger.WorkerAttached {
 	for _, held := range a.GetLeases() {
 		held.Kind = known(held.Kind)
@@ -65,9 +65,8 @@ const maxCrashBytes = 500
 // more leases.
 const maxCredit = 100_000
 
-// Events converts a worker's message into ledger events, and changes it. The heartbeat comes first,
-// to renew the leases. A drain comes before the outcomes, so that the work they free goes to other
-// workers.
+// Events converts a worker's message into ledger events, and may modify the message. The heartbeat comes first, to
+// renew the leases. A drain comes before the outcomes, so that the work they free goes to other workers.
 func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionRequest) (events []ledger.Event) {
 	if h := r.GetHeartbeat(); h != nil {
 		for i, p := range h.Progress {
@@ -110,12 +109,12 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 // maxNameBytes is how much of a wrong object name an error quotes.
 const maxNameBytes = 500
 
-// checkOutcome brings an outcome within the limits, and drops the unknown fields of the parts that
-// the ledger keeps, except in a plan. An invalid plan or output turns a success into a failure.
+// checkOutcome clips an outcome to the limits. It drops unknown fields from the parts that the ledger keeps,
+// except from a plan. An invalid plan or output turns a success into a failure.
 func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	o.Kind, o.Failure = known(o.Kind), protocol.ClipFailure(o.Failure)
 	switch known(o.Class) {
-	case plan.ClassUnspecified, plan.ClassExpired, plan.ClassCrashed: // from a newer worker, or only for the ledger to decide
+	case plan.ClassUnspecified, plan.ClassExpired, plan.ClassCrashed: // unknown class, or one that only the ledger may assign
 		o.Class = plan.ClassRetryable
 	}
 	if r := o.Range; r != nil {
@@ -168,7 +167,7 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	}
 }
 
-// clipDuration keeps a part of an attempt's time within the whole. Nil stays nil.
+// clipDuration limits a part of an attempt's time to the attempt's whole time. It returns nil for nil.
 func clipDuration(part *durationpb.Duration, whole time.Duration) *durationpb.Duration {
 	if part == nil {
 		return nil
@@ -187,7 +186,7 @@ func clipLinkWait(wait *workpb.LinkWait, whole time.Duration) *workpb.LinkWait {
 // maxPause limits the pause before a postponed retry.
 const maxPause = time.Minute
 
-// checkStop rejects a stop that lies outside its batch, or that brings the job no further.
+// checkStop rejects a stop that lies outside its batch, or that makes no progress.
 func checkStop(o *workpb.Outcome) error {
 	s, from, to := o.Stop, o.Range.GetFrom(), plan.Kept(o.Range, o.ReleasedFrom).GetTo()
 	if p := s.Postponed; p != nil {
@@ -218,7 +217,7 @@ const maxInline = 64<<10 + 1<<10
 func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Output, err error) {
 	object, data := m.GetObject(), m.GetData()
 	var points []*workpb.SeekPoint
-	count := int64(1) // readers allocate by the count, so the worker's is not trusted
+	count := int64(1) // readers allocate by this count, so don't trust the worker's value
 	switch {
 	case object != "":
 		if own := output.Name(r, f); object != own {

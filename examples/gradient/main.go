@@ -29,7 +29,7 @@ type model struct {
 	Points    int64   `json:"points"`
 }
 
-// rate is the size of a step along the gradient.
+// rate is the learning rate: the size of a step along the gradient.
 const rate = 0.02
 
 // train improves the model with one pass over a batch.

@@ -53,7 +53,7 @@ func count(ctx context.Context, client *api.Client, files []string, to io.Writer
 	if err != nil {
 		return err
 	}
-	for job, err = range client.Watch(ctx, job.GetId()) { // until it has ended
+	for job, err = range client.Watch(ctx, job.GetId()) { // until the job has ended
 		if err != nil {
 			return err
 		}

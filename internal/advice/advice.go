@@ -1,5 +1,5 @@
-// Package advice chooses the hints for a job and for its failure. It reads the kinds of our own errors, and
-// the texts of DuckDB and of programs. Package note has the wording.
+// Package advice chooses the hints to show for a job and for its failure. It looks at the kind of a Millrace
+// error, and at the error text of DuckDB and of users' programs. The wording of the hints is in package note.
 package advice
 
 import (
@@ -20,7 +20,7 @@ var (
 	ownBraces = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
 	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
 	readsOneLine = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
-	// endsWithGrep matches a command whose exit status is that of grep.
+	// endsWithGrep matches a command line that ends with grep, and therefore exits with grep's status.
 	endsWithGrep = regexp.MustCompile(`(^|\| )([ef]?grep|rg) ([^|;'"]|'[^']*'|"[^"]*")*$`)
 	// usageError matches the messages that programs typically print for wrong arguments.
 	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
@@ -64,7 +64,7 @@ func runsHint(line string, runs jobspec.Runs) *pb.Note {
 	return nil
 }
 
-// ForFailure returns the hints for a failed job that hold for every client.
+// ForFailure returns the hints for a failed job. They apply regardless of which client started the job.
 func ForFailure(f *pb.Failure, spec *pb.JobSpec) []*pb.Note {
 	return note.Add(nil, failureHint(f, spec), formatHint(f, spec))
 }
@@ -85,7 +85,7 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 		return ForStatus(f, spec)
 	case status > 0 && usageError.MatchString(f.GetDetail()) && !hasArguments:
 		return note.CheckArguments.New()
-	case note.NoRunSucceeded.Caused(f), note.RunsMissing.Caused(f): // see ForLimit
+	case note.NoRunSucceeded.Caused(f), note.RunsMissing.Caused(f): // ForLimit gives the hint for these failures
 	case note.WorkerCrashed.Caused(f):
 		return note.SeeWorkerLog.New()
 	case f.GetAfterSource():
@@ -107,8 +107,9 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// ForStatus suggests --ok-exit for a program that has exited with 1 and no message. Otherwise it returns nil.
-// In a chain it names the step, because the flag would hide the failures of other steps.
+// ForStatus suggests --ok-exit if a program has exited with status 1 and no message. Otherwise it returns nil. If
+// the job has several steps, the hint names the failed step, because the job-wide flag would also hide the
+// failures of the other steps.
 func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if !f.GetFailedRun() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
 		return nil
@@ -120,8 +121,8 @@ func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return note.StatusOne.New()
 }
 
-// formatHint suggests --format if a query failed to find its columns because the input was read as
-// lines, or because it was not. Otherwise it returns nil. The spec may be nil.
+// formatHint suggests --format if a query failed to find its columns because the input was read in the wrong
+// format: as plain lines instead of columns, or the reverse. Otherwise it returns nil. The spec may be nil.
 func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	switch gotLines := strings.Contains(f.GetMessage(), `Candidate bindings: "line"`); {
 	case len(spec.GetStages()) > 0 && spec.GetStages()[0].GetCommand() != "": // no query reads the input
@@ -157,7 +158,7 @@ func uploadHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// ForHosts is uploadHint for the hosts of --ssh.
+// ForHosts returns a hint if a job failed because a host of --ssh lacks a file. Otherwise it returns nil.
 func ForHosts(f *pb.Failure) *pb.Note {
 	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
 		return note.HostLacksFile.New()
@@ -165,8 +166,8 @@ func ForHosts(f *pb.Failure) *pb.Note {
 	return nil
 }
 
-// ForLimit names the retry for a job that has failed on one of its own limits. Otherwise it returns nil.
-// The spec may be nil.
+// ForLimit suggests a retry command with a higher limit if a job has failed on one of its own limits, such as
+// --deadline. Otherwise it returns nil. The spec may be nil.
 func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 	raise := func(flag, limit string) *pb.Note {
 		return note.RetryWithLimit.New("job", job.GetId(), "flag", flag, "limit", limit)
@@ -181,19 +182,20 @@ func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 		return RaiseTimeout(job.GetId(), spec)
 	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.SetAside.Caused(f):
 		return raise("max-bad", "N")
-	case f == nil: // it may have set slow runs aside
+	case f == nil: // the job didn't fail, but may have set aside runs that timed out
 		return note.RetryWithLimit.In(job.GetNotes())
 	}
 	return nil
 }
 
-// RaiseTimeout names the retry that gives a job's runs or calls more time.
+// RaiseTimeout suggests a retry command that gives a job's program runs or function calls more time.
 func RaiseTimeout(job string, spec *pb.JobSpec) *pb.Note {
 	return note.With(note.RetryWithLimit.New("job", job, "flag", "timeout", "limit", "TIME"), "step", timedStep(spec))
 }
 
-// timedStep returns the --step for a retry with another timeout: the number of the only step with a timeout, or N for
-// the user to choose. It is empty if no step has its own.
+// timedStep returns the value of --step for a retry that changes the timeout. If exactly one step has a timeout,
+// the value is that step's number. If several do, it is the placeholder "N". It is empty if no step sets its own
+// timeout.
 func timedStep(spec *pb.JobSpec) string {
 	first := jobspec.StepWithOwn(spec, "limits.batch_timeout")
 	if first == 0 {

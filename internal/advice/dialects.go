@@ -13,11 +13,12 @@ import (
 // unknownSyntax matches DuckDB's errors for the stream syntax of other engines.
 const unknownSyntax = `syntax error at or near|Function with name (tumble|hop|session|window|proctime)\w* does not exist`
 
-// needsWholeInput stands for the kind note.NeedsWholeInput, in place of a pattern for DuckDB's error.
+// needsWholeInput is a special value for a row of dialectHints. The row then matches failures of the kind
+// note.NeedsWholeInput, instead of the text of a DuckDB error.
 const needsWholeInput = ""
 
-// dialectHints translates the habits of Flink, Spark and ksqlDB. The first row that matches both the error
-// and a query applies.
+// dialectHints has hints for queries that use the syntax of Flink, Spark or ksqlDB. The first row that matches
+// both the error and a query applies.
 var dialectHints = []struct{ failure, query, hint string }{
 	{unknownSyntax, `\b(hop|hopping)\s*\(|\bwindow\s*\([^,()]+,[^,()]+,`,
 		"for hopping windows, write GROUP BY time_buckets(INTERVAL '1 minute', INTERVAL '10 s', ts): the size, the hop and the time"},

@@ -10,9 +10,12 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// ForContinued returns a note for each function of a job that continues earlier work, because no checkpoint has the
-// function's variables. Only its author knows whether that matters. So --quiet hides the note, unless the function
-// is a class, or runs with -j 1. An incremental job, which cron may start each minute, gets it only for both.
+// ForContinued returns a note for each function of a job that continues earlier work. The note says that the
+// function's variables are lost, because checkpoints don't include them.
+//
+// Only the function's author knows whether that matters, so --quiet normally hides the note. It stays visible if
+// the function probably keeps state: if it is a class, or runs with -j 1. An incremental job, which cron may start
+// every minute, gets the note only if both conditions hold.
 func ForContinued(spec *pb.JobSpec) (notes []*pb.Note) {
 	for _, s := range jobspec.Stages(spec) {
 		function := cmp.Or(s.GetPython(), s.GetFunction())

@@ -1,5 +1,5 @@
-// Package awake is a clock that stands still while the user has suspended this process with Ctrl-Z. Leases
-// and the time limits of programs use it, so that they outlast the pause.
+// Package awake is a clock that stands still while the user has suspended this process with Ctrl-Z. Leases and the
+// time limits of programs use this clock, so that they don't expire during the pause.
 package awake
 
 import (

@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	// maxKeptJobs is how many jobs of a bookmark can retry their set-aside records.
+	// maxKeptJobs is the maximum number of jobs that a bookmark remembers so that their set-aside records can be
+	// retried.
 	maxKeptJobs = 1000
 	// maxTags limits State.done_tags and State.void_tags.
 	maxTags = 32
@@ -25,17 +26,17 @@ type Result struct {
 	Changes []*workpb.BookmarkChange
 	// Retriable means that the job has set records aside, which a retry may run.
 	Retriable bool
-	// FailedValues is as in workpb.JobContext.
+	// FailedValues has the same meaning as the field of that name in workpb.JobContext.
 	FailedValues []int64
 	// Receipt is the client's description of its output file.
 	Receipt []byte
-	// JobRetry and Unsent are as in bookmarkpb.Commit.
+	// JobRetry and Unsent have the same meaning as the fields of those names in bookmarkpb.Commit.
 	JobRetry uint32
 	Unsent   *bookmarkpb.Unsent
 }
 
-// Begin makes a draft the pending commit, and returns that commit. It returns nil if the commit is already done.
-// Like all changes of a bookmark, it may be repeated, and may run on several workers at once.
+// Begin turns a draft into the bookmark's pending commit, and returns that commit. It returns nil if the commit is
+// already done. Like all changes to a bookmark, Begin is idempotent, and may run on several workers at once.
 func Begin(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, r Result) (*bookmarkpb.Commit, error) {
 	v, err := update(ctx, s, d.GetMarker().GetId(), func(v version) error { return v.begin(d, r) })
 	if err != nil || !v.isPending(d.GetMarker()) {
@@ -49,7 +50,8 @@ func Finish(ctx context.Context, s store.Store, m *workpb.BookmarkMarker) error 
 	return updateAndSweep(ctx, s, m.GetId(), func(v version) error { return v.finish(m) })
 }
 
-// Void gives a commit up, if it is pending. The caller has made sure that it can't reach its output any more.
+// Void abandons a commit, if it is pending. The caller must have made sure that the commit can no longer reach its
+// output.
 func Void(ctx context.Context, s store.Store, m *workpb.BookmarkMarker) error {
 	return updateAndSweep(ctx, s, m.GetId(), func(v version) error {
 		if v.isPending(m) {
@@ -59,7 +61,7 @@ func Void(ctx context.Context, s store.Store, m *workpb.BookmarkMarker) error {
 	})
 }
 
-// Confirm commits a draft in one step, once a client has all of its result.
+// Confirm commits a draft in one step, once the client has received the job's whole result.
 func Confirm(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, r Result) error {
 	if d.GetCommitted() {
 		return nil
@@ -72,7 +74,8 @@ func Confirm(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, r Resu
 	})
 }
 
-// Amend replaces a part and the definition of a draft's commit, which must still be the last one. The output's marker stays.
+// Amend modifies the commit that a draft has already made: it replaces one part, and the definition. That commit
+// must still be the bookmark's latest. The marker in the output doesn't change.
 func Amend(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, change *workpb.BookmarkChange) error {
 	var replaced []string
 	v, err := update(ctx, s, d.GetMarker().GetId(), func(v version) error {
@@ -89,7 +92,7 @@ func Amend(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, change *
 	v.sweep(ctx, s)
 	for _, name := range replaced {
 		if !slices.Contains(objectsOf(v.Done), name) {
-			_ = s.Delete(ctx, folderOf(v.GetId())+name) // the next commit tries again
+			_ = s.Delete(ctx, folderOf(v.GetId())+name) // if this fails, the next commit deletes the object
 		}
 	}
 	return nil
@@ -111,7 +114,8 @@ func (v version) isDone(m *workpb.BookmarkMarker) bool {
 	return slices.Contains(v.DoneTags, m.GetTag())
 }
 
-// has reports whether the objects of some changes exist. They don't if the bookmark was removed meanwhile.
+// has reports whether the objects that the changes refer to exist. They are gone if the bookmark was removed in
+// the meantime.
 func (v version) has(changes ...*workpb.BookmarkChange) bool {
 	for _, c := range changes {
 		for _, o := range c.GetObjects() {
@@ -150,7 +154,7 @@ func (v version) finish(m *workpb.BookmarkMarker) error {
 	return nil
 }
 
-// nextCommit returns a draft's commit, with the parts of the previous one.
+// nextCommit builds the commit for a draft. The new commit inherits the parts of the previous commit.
 func nextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Result) *bookmarkpb.Commit {
 	c := &bookmarkpb.Commit{}
 	if !d.GetStartsOver() {
@@ -163,7 +167,7 @@ func nextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Result) 
 	}
 	if d.GetRetry() {
 		c.KeptJobs = slices.DeleteFunc(c.KeptJobs, func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == c.JobId })
-	} else if HasValues(d) { // they no longer count as known, so their retry could double them
+	} else if HasValues(d) { // earlier failed values count as new again, so retrying them could process them twice
 		c.KeptJobs = slices.DeleteFunc(c.KeptJobs, hasFailedValues)
 	}
 	if r.Retriable || len(r.FailedValues) > 0 {
@@ -176,7 +180,8 @@ func nextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Result) 
 	return c
 }
 
-// apply changes a commit's parts. Several batches may each give a piece of a part's replacement.
+// apply applies changes to a commit's parts. Several changes, from different batches, may together replace one
+// part.
 func apply(c *bookmarkpb.Commit, changes ...*workpb.BookmarkChange) {
 	if c.Parts == nil {
 		c.Parts = map[string]*bookmarkpb.Part{}

@@ -15,16 +15,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// StreamVersion is the entry of a definition that only streams have: the tag of the draft that last changed the rest.
+// StreamVersion is a key that only a stream's definition has. Its value is the tag of the last draft that changed
+// the stream's query, or of the first draft.
 const StreamVersion = "stream"
 
-// Draft is a commit while it is planned. It reads the commit that it follows, and keeps its changes in memory
-// until Save.
+// Draft is a commit that is still being planned. It reads from the previous commit, and keeps its own changes in
+// memory until Save.
 type Draft struct {
 	*workpb.BookmarkDraft
 	// Head is the commit that the draft adds to. It is nil if the bookmark starts from nothing.
 	Head *bookmarkpb.Commit
-	// Abandoned is the ID of an earlier bookmark whose output had the same place and is gone, or "".
+	// Abandoned is the ID of an earlier bookmark that had the same output location, but whose output is gone. It
+	// is empty if there is no such bookmark.
 	Abandoned string
 
 	store   store.Store
@@ -40,7 +42,8 @@ type edit struct {
 	replaces bool
 }
 
-// NewDraft begins the commit that follows a state. It completes d, which describes the job and its output.
+// NewDraft starts a draft of the bookmark's next commit after the given state. The argument d describes the job
+// and its output, and NewDraft fills in its remaining fields.
 func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.BookmarkDraft) *Draft {
 	head := state.GetDone()
 	d.Marker = &workpb.BookmarkMarker{Id: id, Number: head.GetMarker().GetNumber() + 1, Tag: newTag()}
@@ -56,8 +59,8 @@ func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.Bookm
 	return &Draft{BookmarkDraft: d, Head: head, store: s, keeps: map[string]proto.Message{}}
 }
 
-// Continue returns the draft of a planned job. Its Head is the job's own commit, if that is done. It fails with
-// ErrMovedOn if another job has committed since.
+// Continue reopens the draft of a job that was already planned. If the job's commit is done, the draft's Head is
+// that commit. Continue fails with ErrMovedOn if another job has committed since.
 func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Draft, error) {
 	state, err := Load(ctx, s, d.GetMarker().GetId())
 	head := state.GetDone()
@@ -71,12 +74,12 @@ func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Dra
 		head = nil
 	}
 	d = proto.CloneOf(d)
-	d.ChangeStages = nil // the new plan names them again
+	d.ChangeStages = nil // the new plan sets these stages again
 	return &Draft{BookmarkDraft: d, Head: head, store: s, repeats: true, keeps: map[string]proto.Message{}}, nil
 }
 
-// RetryOf makes the draft a retry of the records that an earlier commit of its job has set aside. It returns false
-// if the bookmark no longer waits for them.
+// RetryOf turns the draft into a retry of the records that an earlier commit of the same job has set aside. It
+// returns false if the bookmark no longer tracks those records.
 func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
 	d.Retry, d.repeats, d.BookmarkDraft.Kept, d.ReplaceableFiles = true, true, earlier.GetKept(), earlier.GetReplaceableFiles()
 	d.FollowsLaterRun = earlier.GetFollowsLaterRun() || d.GetBaseTag() != earlier.GetMarker().GetTag()
@@ -118,7 +121,7 @@ func (d *Draft) ReadObject(ctx context.Context, o *workpb.BookmarkObject, into p
 // Add adds an object to a part.
 func (d *Draft) Add(part string, m proto.Message) { d.edits = append(d.edits, edit{part, m, false}) }
 
-// Replace replaces all objects of a part, also any that the draft has added. Nil empties the part.
+// Replace replaces all objects of a part, including any that this draft has added. A nil message empties the part.
 func (d *Draft) Replace(part string, m proto.Message) {
 	d.edits = append(slices.DeleteFunc(d.edits, func(e edit) bool { return e.part == part }), edit{part, m, true})
 }
@@ -126,10 +129,12 @@ func (d *Draft) Replace(part string, m proto.Message) {
 // HasEdits reports whether Add or Replace was called since Save.
 func (d *Draft) HasEdits() bool { return len(d.edits) > 0 }
 
-// Keep stores a message for later plans of the same job. It lasts while the job runs, or has records set aside.
+// Keep stores a message for later plans of the same job. The message is kept as long as the job runs or has
+// set-aside records.
 func (d *Draft) Keep(key string, m proto.Message) { d.keeps[key] = m }
 
-// Kept merges the message that the job's first plan has kept, if any, into another.
+// Kept reads the message that the job's first plan stored with Keep, and merges it into the given message. It does
+// nothing if the key has no message.
 func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error {
 	if o := d.GetKept()[key]; o != nil {
 		return d.ReadObject(ctx, o, into)
@@ -137,7 +142,7 @@ func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error 
 	return nil
 }
 
-// Save stores the draft's objects, and completes its message.
+// Save stores the draft's objects, and records them in the draft's BookmarkDraft message.
 func (d *Draft) Save(ctx context.Context) (err error) {
 	if d.GetReplacesResult() {
 		d.Marker.Edition = editionOf(d.Marker)

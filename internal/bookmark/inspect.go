@@ -16,7 +16,7 @@ import (
 // maxShownJobs limits Bookmark.kept_jobs.
 const maxShownJobs = 20
 
-// Public returns a summary as clients see it.
+// Public converts the summary to its form in the public API.
 func (s Summary) Public() *pb.Bookmark {
 	done := s.GetDone()
 	b := &pb.Bookmark{
@@ -32,10 +32,12 @@ func (s Summary) Public() *pb.Bookmark {
 	return b
 }
 
-// IsData reports whether an object is one that Put creates. It has no effect until a commit refers to it.
+// IsData reports whether an object is a data object, as created by Put. Such an object has no effect until a
+// commit refers to it.
 func IsData(object string) bool { return numberIn(path.Base(object), "data") > 0 }
 
-// Verify reads a bookmark's state, and the parts of its last commit. Damage is an error with store.ErrDamaged.
+// Verify reads a bookmark's state, and the parts of its last commit. If any of them is damaged, the error matches
+// store.ErrDamaged.
 func Verify(ctx context.Context, s store.Store, id string) error {
 	state, err := Load(ctx, s, id)
 	if err != nil {

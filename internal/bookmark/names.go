@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Root begins the names of all bookmarks' objects.
+// Root is the prefix of all bookmark objects in the store.
 const Root = "bookmarks/"
 
 const (
@@ -28,8 +28,8 @@ var (
 	})
 )
 
-// Prefix begins the IDs of all users' bookmarks with a name, which may be empty. An output has at most one marker
-// for each prefix.
+// Prefix returns the ID prefix of the bookmarks with the given name, which may be empty. The prefix is the same
+// for all users. An output has at most one marker for each prefix.
 func Prefix(name string) string {
 	if name == "" {
 		return unnamedPrefix
@@ -45,7 +45,7 @@ func PrefixOf(id string) string {
 	return id[:min(len(id), len(Prefix("any")))]
 }
 
-// NamedID returns the ID of a user's bookmark with a name.
+// NamedID returns the ID of the bookmark with the given owner and name.
 func NamedID(owner, name string) string {
 	return fmt.Sprintf("%s%.4x", Prefix(name), sha256.Sum256([]byte(owner)))
 }
@@ -57,7 +57,7 @@ func unnamedID(seed ...any) string {
 // IsID reports whether a text has the form of a bookmark's ID.
 func IsID(s string) bool { return idPattern().MatchString(s) }
 
-// IDOf returns the bookmark in which an object lies, or "".
+// IDOf returns the ID of the bookmark that an object belongs to, or "" if it belongs to none.
 func IDOf(object string) string {
 	rest, isBelow := strings.CutPrefix(object, Root)
 	if id, _, isInside := strings.Cut(rest, "/"); isBelow && isInside && IsID(id) {
@@ -68,18 +68,18 @@ func IDOf(object string) string {
 
 func folderOf(id string) string { return Root + id + "/" }
 
-// newTag returns a commit's tag. It names output files, so tags sort by time.
+// newTag returns a tag for a new commit. Tags sort by time, because they appear in the names of output files.
 func newTag() string {
 	now := time.Now().UTC()
 	return fmt.Sprintf("%s-%02d%.6s", now.Format("20060102-150405"), now.Nanosecond()/1e7, strings.ToLower(rand.Text()))
 }
 
-// editionOf returns the edition that begins with a commit.
+// editionOf returns the name of a new edition whose first commit has the given marker.
 func editionOf(m *workpb.BookmarkMarker) string {
 	return m.GetTag()[strings.LastIndexByte(m.GetTag(), '-')+1:]
 }
 
-// FormatMarker returns a marker as outputs store it. It is "" for nil.
+// FormatMarker returns a marker as the text that outputs store. It returns "" for a nil marker.
 func FormatMarker(m *workpb.BookmarkMarker) string {
 	if m == nil {
 		return ""

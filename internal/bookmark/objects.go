@@ -39,7 +39,8 @@ func Open(ctx context.Context, s store.Store, id string, o *workpb.BookmarkObjec
 	return &checkingReader{summingReader{from: from}, from, id, o}, nil
 }
 
-// whyMissing tells damage from an object that a later commit has deleted.
+// whyMissing returns the error for a missing object. Either a later commit has deleted the object, or the bookmark
+// is damaged.
 func whyMissing(ctx context.Context, s store.Store, id string, o *workpb.BookmarkObject) error {
 	state, err := Load(ctx, s, id)
 	if err != nil {
@@ -85,7 +86,7 @@ func WriteChange(w io.Writer, c *workpb.BookmarkChange) error {
 	return err
 }
 
-// ReadChanges reads such an output.
+// ReadChanges reads the changes that WriteChange has written.
 func ReadChanges(r io.Reader) (changes []*workpb.BookmarkChange, _ error) {
 	for from := bufio.NewReader(r); ; {
 		c := &workpb.BookmarkChange{}

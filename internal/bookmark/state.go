@@ -25,10 +25,11 @@ import (
 
 const (
 	stateName = "state-%012d"
-	// dataName has the number of the first commit that may refer to the object, and a random text.
+	// dataName is the name of a data object. It holds the number of the first commit that may refer to the object,
+	// and a random string.
 	dataName      = "data-%012d-%s"
 	maxStateBytes = 64 << 20
-	// maxTries limits how often a state is read or changed while other jobs change it.
+	// maxTries limits the attempts to read or change a state while other jobs keep changing it.
 	maxTries = 16
 )
 
@@ -42,7 +43,7 @@ type version struct {
 	names  []string // sorted
 }
 
-// Load returns a bookmark's state. It is empty if the store has no such bookmark.
+// Load returns a bookmark's state. The state is empty if the store has no such bookmark.
 func Load(ctx context.Context, s store.Store, id string) (*bookmarkpb.State, error) {
 	v, err := load(ctx, s, id)
 	return v.State, err
@@ -83,7 +84,8 @@ func loadOnce(ctx context.Context, s store.Store, id string) (version, error) {
 	return v, nil
 }
 
-// numberIn returns the number in the name of an object of a kind; 0 for other names.
+// numberIn returns the number in an object's name. It returns 0 if the object is not of the given kind, such as
+// "data".
 func numberIn(name, kind string) (n uint64) {
 	_, _ = fmt.Sscanf(name, kind+"-%d", &n)
 	return n
@@ -98,8 +100,9 @@ func damaged(id, problem string) error {
 		id, store.ErrDamaged, problem)
 }
 
-// update stores new versions until change leaves the newest one as it is, and returns that version. A successful
-// Create proves nothing, because a frozen worker may take a number whose version was deleted long ago.
+// update applies change to the newest version and stores the result, until change has no more effect. It returns
+// the final version. One successful Create would not prove that the change took effect: a worker that was frozen
+// may reuse the number of a version that was deleted long ago.
 func update(ctx context.Context, s store.Store, id string, change func(version) error) (version, error) {
 	for range maxTries {
 		v, err := load(ctx, s, id)
@@ -147,9 +150,9 @@ func objectsOf(c *bookmarkpb.Commit) (names []string) {
 	return names
 }
 
-// NewID returns an ID for an unnamed bookmark that has no commit. Runs into one output usually get the same ID
-// until one succeeds, and that run deletes the objects of the failed ones. Earlier is another bookmark that began
-// with this output, or "".
+// NewID returns an ID that has no commit yet, for an unnamed bookmark. Runs with the same output usually get the
+// same ID until one of them succeeds. That run then deletes the objects of the failed runs. The result earlier is
+// the ID of a previous bookmark for this output, or "".
 func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlier string, _ error) {
 	for i := range maxTries {
 		id := unnamedID(owner, output, i)
@@ -163,14 +166,14 @@ func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlie
 	return unnamedID(rand.Text()), earlier, nil
 }
 
-// Summary describes a bookmark. The State of a damaged one has only its ID.
+// Summary describes a bookmark. If the bookmark is damaged, State has only its ID.
 type Summary struct {
 	*bookmarkpb.State
-	// Bytes is the size of its objects.
+	// Bytes is the total size of the bookmark's objects.
 	Bytes int64
 }
 
-// List returns a store's bookmarks, by ID.
+// List returns a store's bookmarks, sorted by ID.
 func List(ctx context.Context, s store.Store) (all []Summary, _ error) {
 	var ids []string
 	sizes := map[string]int64{}

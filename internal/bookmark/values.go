@@ -9,13 +9,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Values names the part with the KnownValues, and the NewValues that a job keeps.
+// Values is the name of the part that holds the KnownValues. It is also the key under which a job keeps its
+// NewValues.
 const Values = "values"
 
 // HasValues reports whether a job's first stage reads NewValues. The draft may be nil.
 func HasValues(d *workpb.BookmarkDraft) bool { return d.GetKept()[Values] != nil }
 
-// ReadValues returns the input of such a stage.
+// ReadValues returns the NewValues that a job's first stage reads.
 func ReadValues(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*bookmarkpb.NewValues, error) {
 	all := &bookmarkpb.NewValues{}
 	if err := (&Draft{BookmarkDraft: d, store: s}).Kept(ctx, Values, all); err != nil {
@@ -24,7 +25,8 @@ func ReadValues(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*b
 	return all, nil
 }
 
-// FailedValues returns KeptJob.failed_values for the KnownValues of Head. At most one job has any.
+// FailedValues returns the KeptJob.failed_values of Head, which refer to Head's KnownValues. At most one kept job
+// has failed values.
 func (d *Draft) FailedValues() []int64 {
 	jobs := d.Head.GetKeptJobs()
 	if i := slices.IndexFunc(jobs, hasFailedValues); i >= 0 {

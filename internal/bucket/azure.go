@@ -23,7 +23,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 )
 
-// copyPollInterval is the pause between two questions about a pending copy.
+// copyPollInterval is the time between two status requests for a pending copy.
 const copyPollInterval = 200 * time.Millisecond
 
 // azure is the client for Azure Blob Storage.
@@ -34,14 +34,14 @@ type azure struct {
 
 func (a azure) signs() bool { return a.signed }
 
-// openAzure takes account, endpoint and credentials from where the Azure command line takes them.
+// openAzure opens a container. It finds the account, endpoint and credentials in the same way as the Azure CLI.
 func openAzure(name string, s Settings, t transport) (connector, error) {
 	options := &container.ClientOptions{ClientOptions: policy.ClientOptions{Transport: t.client(), Retry: policy.RetryOptions{MaxRetries: -1}}}
 	connection := os.Getenv("AZURE_STORAGE_CONNECTION_STRING")
 	sameAccount := s.Account == "" || strings.Contains(connection+";", "AccountName="+s.Account+";")
 	if connection != "" && sameAccount && s.Endpoint == "" {
 		c, err := container.NewClientFromConnectionString(connection, name, options)
-		if err != nil { // the error may contain a secret
+		if err != nil { // don't wrap the error: it may contain a secret
 			return nil, errors.New("AZURE_STORAGE_CONNECTION_STRING can't be read")
 		}
 		return signedAzure(c), nil
@@ -119,7 +119,7 @@ func azureFailure(err error) error {
 	return err
 }
 
-// valueOf returns an optional field of the SDK, or its zero value.
+// valueOf returns *p, or the zero value if p is nil. The SDK uses pointers for optional fields.
 func valueOf[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
 // optional returns nil for an empty parameter, which the SDK then omits.
@@ -130,7 +130,8 @@ func optional(s string) *string {
 	return &s
 }
 
-// metadataValue ignores the case of names, in which listings and headers differ.
+// metadataValue looks up a metadata value. It ignores the case of the name, because listings and headers
+// capitalize names differently.
 func metadataValue(metadata map[string]*string, name string) string {
 	for key, value := range metadata {
 		if strings.EqualFold(key, name) {
@@ -193,7 +194,7 @@ func (a azure) get(ctx context.Context, o Object, offset, length int64) (respons
 	return response{resp.Body, azureVersion(resp.ETag), valueOf(resp.ContentRange), *cmp.Or(resp.ContentLength, new(int64(-1)))}, azureFailure(err)
 }
 
-// ifAbsent is the condition that no object has the name.
+// ifAbsent returns the condition that makes a write fail if the object already exists.
 func ifAbsent() *blob.AccessConditions {
 	return &blob.AccessConditions{ModifiedAccessConditions: &blob.ModifiedAccessConditions{IfNoneMatch: new(azcore.ETagAny)}}
 }
@@ -229,7 +230,7 @@ func (a azure) finish(ctx context.Context, u upload, blocks []string) error {
 // abort does nothing: Azure drops uncommitted blocks after a week.
 func (a azure) abort(context.Context, upload) error { return nil }
 
-// copy starts a copy, or polls the one with the ID.
+// copy starts a copy. If id is set, it polls the status of that copy instead.
 func (a azure) copy(ctx context.Context, from, to, id string) (string, error) {
 	target := a.NewBlobClient(to)
 	if id == "" {

@@ -11,12 +11,12 @@ import (
 	"time"
 )
 
-// Requests is how many requests a caller with much to do should run at once, whatever the number of cores.
+// Requests is the number of concurrent requests that a busy caller should use, regardless of the number of cores.
 const Requests = 64
 
 // Object describes an object.
 type Object struct {
-	// Key is the whole name in the bucket. It is literal.
+	// Key is the object's full name in the bucket, taken literally.
 	Key      string
 	Size     int64 // in bytes
 	Modified time.Time
@@ -28,21 +28,21 @@ type Object struct {
 
 // Bucket is a bucket, a container or a web server. It is safe for concurrent use.
 //
-// Every method retries throttled, broken and stalled requests. It fails with an *Error, with the context's
-// error, or with the error of the content that it was given.
+// Every method retries throttled, broken and stalled requests. An error is an *Error, the context's error, or the
+// error from reading the content that the caller passed in.
 type Bucket interface {
-	// List yields the objects whose keys begin with prefix and sort after `after`. It omits
-	// the markers that some tools write for folders. With oneLevel, it yields a folder in place of all keys
-	// that have a slash after the prefix, if the folder's own key sorts after `after`.
+	// List yields the objects whose keys begin with prefix and sort after `after`. It omits the markers that some
+	// tools write for folders. With oneLevel, keys that have a slash after the prefix are replaced by their
+	// folder. A folder is yielded only if its own key sorts after `after`.
 	//
-	// A store is listed in byte order, or fails. Other buckets may have any order, so a caller can't
-	// continue after the last key that it got.
+	// With Settings.Store, the keys come in byte order, or List fails. Other buckets may use any order, so a
+	// caller can't resume after the last key that it received.
 	List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error]
 	// Stat describes an object. If there is none, the error matches fs.ErrNotExist.
 	Stat(ctx context.Context, key string) (Object, error)
-	// Read reads length bytes from an offset, or to the end if length is negative or the object ends first.
-	// All bytes are of o.Version, or the error matches ErrChanged. Without a version, they are of the one
-	// that is current at the call. The reader returns io.EOF only after the last byte.
+	// Read reads length bytes from an offset. It reads to the end if length is negative or the object is too
+	// short. All bytes come from o.Version, or the error matches ErrChanged. If o.Version is empty, they come from
+	// the version that is current when Read is called. The reader returns io.EOF only after the last byte.
 	Read(ctx context.Context, o Object, offset, length int64) (io.ReadCloser, error)
 	// Create writes an object, which appears whole or not at all. If the key is taken, the error matches
 	// fs.ErrExist.
@@ -50,20 +50,21 @@ type Bucket interface {
 	// Copy copies an object on the server, and replaces the target. It needs the source's key and size. If
 	// the source is gone, the error matches fs.ErrNotExist.
 	Copy(ctx context.Context, from Object, to string) error
-	// Delete removes any number of objects, in no order. A missing one is no error.
+	// Delete removes any number of objects, in no particular order. A missing object is not an error.
 	Delete(ctx context.Context, keys ...string) error
 }
 
-// The kinds of errors, beside fs.ErrNotExist (no such object), fs.ErrExist and fs.ErrPermission (denied, or
-// the credentials are wrong or have expired).
+// These are the kinds of an Error. Three more kinds come from package fs: ErrNotExist (no such object), ErrExist,
+// and ErrPermission (access is denied, or the credentials are wrong or have expired).
 var (
 	// ErrChanged means that an object no longer has the version that was asked for.
 	ErrChanged = errors.New("the object has changed")
 	// ErrUnavailable means that the retries ran out. A later request may succeed.
 	ErrUnavailable = errors.New("the server is unavailable")
-	// ErrSetup means that this machine's network or settings don't lead to the bucket. Another's may.
+	// ErrSetup means that this machine can't reach the bucket because of its network or settings. Another machine
+	// may succeed.
 	ErrSetup = errors.New("the bucket can't be used from here")
-	// ErrRefused is any other answer that a retry would get, too.
+	// ErrRefused means that the server refused the request for any other reason, and a retry would fail too.
 	ErrRefused = errors.New("the server refuses the request")
 )
 
@@ -72,7 +73,7 @@ var (
 type Error struct {
 	// Location is the URL of the object or prefix.
 	Location string
-	// Kind is one of the errors above, or that of Settings.CheckRedirect.
+	// Kind is one of the errors above, or the error that Settings.CheckRedirect returned.
 	Kind error
 	// Text says what happened and what to do. It holds no secret.
 	Text string
@@ -84,17 +85,18 @@ func (e *Error) Error() string { return e.Location + ": " + e.Text }
 // Unwrap returns the kind.
 func (e *Error) Unwrap() error { return e.Kind }
 
-// Settings say how a bucket is reached. An operator gives them, never a job. Empty ones come from where the
-// cloud's own tools take them.
+// Settings say how to reach a bucket. They come from an operator, never from a job. An empty setting is looked up
+// in the same places as in the cloud's own tools.
 type Settings struct {
 	Endpoint string
-	Region   string // of S3
-	Profile  string // of S3
-	Account  string // of Azure
-	// Store says that the bucket is a cluster's store, on which elections depend. Its requests never wait
-	// for others, and are retried for about a second.
+	Region   string // S3 only
+	Profile  string // S3 only
+	Account  string // Azure only
+	// Store says that the bucket is a cluster's store. Elections depend on the store, so its requests are never
+	// queued behind other requests, and are retried for only about a second.
 	Store bool
-	// CheckRedirect may refuse the URL, without its query, to which a web server redirects. If it is nil,
-	// all are followed, except from https to http. The clients of buckets follow no redirect.
+	// CheckRedirect is called when a web server redirects, and may refuse the new URL. It gets the URL without the
+	// query. If CheckRedirect is nil, all redirects are followed, except from https to http. Clients of cloud
+	// buckets never follow redirects.
 	CheckRedirect func(url string) error
 }

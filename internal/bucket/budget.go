@@ -12,14 +12,15 @@ const (
 	minRequests = 4
 )
 
-// budget limits the requests that await one bucket's answer. Like TCP's congestion window, it halves when
-// the server throttles, and grows by one for each full budget of other answers. Each bucket has its own, so
-// one that is down delays no other.
+// budget limits the number of requests that are waiting for a response from one bucket. It works like TCP's
+// congestion window: the limit halves when the server throttles, and grows by one after each full window of other
+// responses. Each bucket has its own budget, so an outage of one bucket doesn't delay the others.
 type budget struct {
 	mu      sync.Mutex
 	limit   float64
 	running int
-	// round counts the halvings. Requests that were sent before the last one don't cause another.
+	// round counts how often the limit was halved. A request that was sent before the last halving doesn't halve
+	// the limit again.
 	round   int
 	waiting []chan int // oldest first; each gets the round when its request may start
 }

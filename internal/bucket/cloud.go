@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// client is one cloud's protocol. Its methods don't retry: cloud does.
+// client implements the protocol of one cloud. Its methods don't retry; the type cloud does that.
 type client interface {
 	// signs reports whether the client has found credentials.
 	signs() bool
@@ -30,14 +30,14 @@ type client interface {
 	put(ctx context.Context, u upload, data []byte) error
 	// begin starts a multipart upload, and returns its ID.
 	begin(ctx context.Context, u upload) (string, error)
-	// putPart sends part n, counted from 0, and returns its ID. All parts but the last have partBytes.
+	// putPart sends part n, counted from 0, and returns its ID. Every part except the last has the size partBytes.
 	putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error)
 	// finish creates the object from the parts.
 	finish(ctx context.Context, u upload, parts []string) error
 	abort(ctx context.Context, u upload) error
 
-	// copy starts a copy, or continues that of the token. It returns the token for the next call, also
-	// with an error. The copy is complete if there is neither.
+	// copy starts a copy, or continues the copy that the token identifies. It returns the token for the next call,
+	// even with an error. The copy is complete when the token is empty and the error is nil.
 	copy(ctx context.Context, from, to, token string) (string, error)
 	// remove deletes at most service.maxDeletes objects.
 	remove(ctx context.Context, keys []string) error
@@ -47,8 +47,8 @@ type client interface {
 type listing struct{ prefix, after, delimiter, token string }
 
 const (
-	// metadataTimeout is how long a client without other credentials waits for those of the machine.
-	// Outside a cloud there is no answer, and the bucket may be public.
+	// metadataTimeout is how long a client without other credentials waits for the machine's metadata service. It
+	// is short because the service never answers outside a cloud, and a public bucket needs no credentials.
 	metadataTimeout = time.Second
 	// loginTimeout limits a request for a token.
 	loginTimeout = 30 * time.Second
@@ -60,12 +60,13 @@ type cloud struct {
 	service service
 
 	connect    connector
-	connecting chan struct{} // a lock that a context can give up on
+	connecting chan struct{} // a mutex whose wait can be cancelled by a context
 	current    atomic.Pointer[client]
-	checked    atomic.Bool // a 404 is known to be about the object, and not about the bucket
+	checked    atomic.Bool // the bucket is known to exist, so a 404 means a missing object
 }
 
-// client returns the current client. It looks for credentials if there is none, or only the rejected one.
+// client returns the current client. It looks for credentials and creates a new client if there is none yet, or if
+// the current one is the rejected client.
 func (b *cloud) client(ctx context.Context, rejected *client) (*client, error) {
 	if c := b.current.Load(); c != rejected {
 		return c, nil
@@ -86,8 +87,8 @@ func (b *cloud) client(ctx context.Context, rejected *client) (*client, error) {
 	return b.current.Load(), nil
 }
 
-// authorized runs a request. If the server rejects the credentials, it looks for them again and repeats the
-// request once: a tool may have renewed their file, or the metadata service may have been slow.
+// authorized runs a request. If the server rejects the credentials, authorized looks them up again and repeats the
+// request once. That helps if a tool has renewed the credentials file, or if the metadata service was slow.
 func (b *cloud) authorized(ctx context.Context, request func(client) error) (err error) {
 	var c *client
 	for range 2 {
@@ -107,11 +108,12 @@ func (b *cloud) authorized(ctx context.Context, request func(client) error) (err
 	return err
 }
 
-// checkBucket passes on a request's result, unless a missing object turns out to be a missing bucket. Not
-// every 404 says which it is.
+// checkBucket returns a request's error unchanged, unless a "missing object" error turns out to mean that the
+// bucket is missing. A 404 response doesn't always say which of the two is missing.
 func (b *cloud) checkBucket(ctx context.Context, c client, result error) error {
 	if is(result, missing) && !b.checked.Load() {
-		// Any listing shows it. This one is short, and stays inside the location that was opened.
+		// Any listing shows whether the bucket exists. This listing is short, and stays inside the location that
+		// was opened.
 		_, _, err := c.list(ctx, listing{prefix: path.Join(b.location.Key, "_none")})
 		if is(err, noBucket) || is(err, missing) {
 			return &failure{class: noBucket}
@@ -171,15 +173,15 @@ func (b *cloud) page(ctx context.Context, q listing) (page []Object, next string
 		return err
 	})
 	page = slices.DeleteFunc(page, func(o Object) bool { return isMarker(o) || !strings.HasPrefix(o.Key, q.prefix) })
-	// Servers send folders apart from objects. A store lists no folders, and its check at startup must see
-	// the server's own order.
+	// Servers send folders and objects in separate lists, so sort them together. Don't sort for a store: it lists
+	// no folders, and its startup check must see the server's own order.
 	if !b.isStore {
 		slices.SortFunc(page, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
 	}
 	return page, next, err
 }
 
-// isMarker reports whether an object stands for a folder, as those of web consoles and Hadoop do.
+// isMarker reports whether an object is a placeholder for a folder. Web consoles and Hadoop create such objects.
 func isMarker(o Object) bool {
 	byHadoop := o.Size == 0 && strings.HasSuffix(o.Key, "_$folder$")
 	return !o.Folder && (byHadoop || isFolderKey(o.Key))

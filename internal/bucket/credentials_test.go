@@ -54,7 +54,8 @@ func serveAllHosts(t *testing.T, handle http.HandlerFunc) {
 	}
 }
 
-// whoAsks serves an object that holds the request's token, or its AWS key and region.
+// whoAsks is a handler that returns the request's credentials as the object's content: the token, or the AWS key
+// and region.
 func whoAsks(w http.ResponseWriter, r *http.Request) {
 	who := regexp.MustCompile(`.*Credential=(\w+)/\d+/([\w-]+).*`).ReplaceAllString(r.Header.Get("Authorization"), "$1 in $2")
 	if strings.HasPrefix(who, "expired") {
@@ -86,7 +87,7 @@ func TestAddressesOfBuckets(t *testing.T) {
 
 func TestAWSProfiles(t *testing.T) {
 	serveAllHosts(t, whoAsks)
-	// Each run issues another key, which is about to expire.
+	// Each run of this script issues a new key, which is about to expire.
 	process := tempFile(t, `printf x >>"$0.runs"; printf '{"Version": 1, "AccessKeyId": "%s", "SecretAccessKey": "s", "Expiration": "`+
 		time.Now().UTC().Add(renewalMargin/2).Format(time.RFC3339)+`"}' $(cat "$0.runs")`)
 	t.Setenv("AWS_ENDPOINT_URL_STS", serve(t, func(w http.ResponseWriter, _ *http.Request) {

@@ -15,11 +15,12 @@ import (
 )
 
 const (
-	// hashPrefix begins the version of a downloaded file. Every worker computes the same one.
+	// hashPrefix is the prefix of a downloaded file's version. The version is a hash of the content, so every
+	// worker computes the same value.
 	hashPrefix = "content-sha256:"
 	// defaultDownloadBytes is the limit without SetDownloads. It equals the default of --temp-bytes.
 	defaultDownloadBytes = 64 << 30
-	// Downloads without readers are dropped beyond this number, or after this time.
+	// A download without readers is dropped when there are more downloads than this number, or after this time.
 	maxDownloads = 1024
 	downloadTTL  = 10 * time.Minute
 )
@@ -52,8 +53,8 @@ type download struct {
 	expiry       *time.Timer
 }
 
-// open returns the copy of a version, or else downloads the current one. Concurrent callers share one
-// download. The caller releases the result.
+// open returns the local copy of the given version. If there is none, it downloads the current version. Concurrent
+// callers share one download. The caller must release the result.
 func (c *downloadCache) open(ctx context.Context, url, version string, get func() (*http.Response, error)) (*download, error) {
 	unlock, err := c.lockURL(ctx, url)
 	if err != nil {
@@ -148,7 +149,7 @@ func (d *download) Write(p []byte) (int, error) {
 	return d.file.Write(p)
 }
 
-// grow counts more bytes of a download, and drops others to make room. It reports whether the bytes fit.
+// grow adds bytes to a download's size, and drops other downloads to make room. It reports whether the bytes fit.
 func (c *downloadCache) grow(d *download, bytes int64) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

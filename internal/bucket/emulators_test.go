@@ -106,7 +106,8 @@ func noise(size int) string {
 	return string(data)
 }
 
-// Each key is also read with the version of its listing, which servers spell differently than in a GET.
+// Each key is also read with the version from the listing, because servers spell that version differently than in
+// a GET.
 func (e emulated) literalKeys() {
 	names := []string{"100%", "a b", "a#b", "a%20b", "a&b=<c>", "a+b", "a?b", "country=AT/x.csv", "ä"}
 	for _, key := range names {
@@ -233,7 +234,7 @@ func (e emulated) gzipStaysPacked() {
 	wantRanges(e.T, e, Object{Key: "a.gz"}, packed.String())
 }
 
-// The test hangs if fewer than Requests run at once.
+// The test hangs unless at least Requests requests run at once.
 func (e emulated) throttling() {
 	o := e.put("a", "content")
 	var arrived atomic.Int64
@@ -261,7 +262,8 @@ func (e emulated) lostResponses() {
 	var seen sync.Map
 	e.data.Hook(func(r storetest.Request) storetest.Fault {
 		_, again := seen.LoadOrStore(fmt.Sprint(r.HTTP.Method, r.HTTP.URL, r.Sent), true)
-		appends := r.Op == storetest.Part && e.location.Scheme == location.Google // the emulator keeps a repeated part twice
+		// Google's emulator appends a repeated part a second time.
+		appends := r.Op == storetest.Part && e.location.Scheme == location.Google
 		return storetest.Fault{Lose: !again && !appends}
 	})
 	for key, want := range map[string]string{"small": "x", "large": noise(partBytes + 5)} {
@@ -323,7 +325,7 @@ func (e emulated) missingBucket() {
 	}
 }
 
-// credentials tries wrong ones and none. Google's emulator checks no credentials.
+// credentials tries wrong credentials, and no credentials. Google's emulator doesn't check credentials.
 func (e emulated) credentials() {
 	o := e.put("a", "content")
 	wantDenied := func(texts ...string) {

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// class is the meaning of a failed request.
+// class says why a request failed.
 type class int
 
 const (
@@ -30,7 +30,7 @@ const (
 	noBucket
 	wrongRegion
 	denied
-	badCredentials // they are wrong, or have expired
+	badCredentials // the credentials are wrong, or have expired
 	noCredentials  // an unsigned request was denied
 )
 
@@ -38,7 +38,7 @@ const (
 type failure struct {
 	class class
 	text  string
-	kind  error // replaces the class's kind in an Error
+	kind  error // if set, overrides the Error.Kind that the class implies
 }
 
 func (f *failure) Error() string { return f.text }
@@ -113,7 +113,7 @@ func classify(err error) *failure {
 		return f
 	}
 	if request, ok := errors.AsType[*url.Error](err); ok {
-		err = request.Err // the URL may hold a signature
+		err = request.Err // drop the URL, which may hold a signature
 	}
 	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		return &failure{class: badSetup, text: err.Error() + ": check the address, or set SSL_CERT_FILE to the certificate of the server's authority"}
@@ -133,7 +133,7 @@ func classify(err error) *failure {
 // is reports whether a client's error has the class.
 func is(err error, c class) bool { return err != nil && classify(err).class == c }
 
-// report turns a failure into the error that callers see, with the way out.
+// report turns a failure into the error that callers see, and adds advice on how to fix it.
 func (s *server) report(key string, f *failure) error {
 	kind, text, advice := ErrRefused, f.text, services[s.location.Scheme]
 	switch f.class {
@@ -156,15 +156,15 @@ func (s *server) report(key string, f *failure) error {
 	case noCredentials:
 		kind, text = fs.ErrPermission, "access is denied ("+text+"), and no credentials were found: "+advice.login
 	}
-	where := location.Clean(s.location.WithKey(key)) // a listing adds a slash to the name that the user gave
+	where := location.Clean(s.location.WithKey(key)) // remove the slash that a listing adds to the user's name
 	return &Error{Location: location.WithoutQuery(where), Kind: cmp.Or(f.kind, kind), Text: redact(text)}
 }
 
 // urlQuery matches a URL's last character before its query, and the query.
 var urlQuery = regexp.MustCompile(`(\S)\?[^\s"]+`)
 
-// redact makes one printable line of a server's or library's text. It removes the queries of URLs, which may
-// hold signatures.
+// redact turns a message from a server or a library into one printable line. It removes the queries of URLs, which
+// may hold signatures.
 func redact(text string) string {
 	words := strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
 	return urlQuery.ReplaceAllString(strings.Join(words, " "), "$1")

@@ -21,8 +21,8 @@ import (
 	googleauth "golang.org/x/oauth2/google"
 )
 
-// google is the client for Google Cloud Storage. It calls the JSON API directly, because the
-// official library would add thirty times as much to the binary.
+// google is the client for Google Cloud Storage. It calls the JSON API directly, because the official library
+// would add thirty times as much code to the binary as this client does.
 type google struct {
 	http    *http.Client
 	tokens  oauth2.TokenSource // nil for unsigned requests
@@ -83,11 +83,12 @@ func (g google) signs() bool { return g.tokens != nil }
 // object returns the URL of an object.
 func (g google) object(key string) string { return g.objects + "/" + escapeKey(key) }
 
-// escapeKey makes one part of a path from a key. Unlike url.PathEscape, it also escapes a plus sign.
+// escapeKey escapes a key for use as one segment of a URL path. Unlike url.PathEscape, it also escapes a plus
+// sign.
 func escapeKey(key string) string { return strings.ReplaceAll(url.QueryEscape(key), "+", "%20") }
 
-// request sends a request. It returns the response for a success and for status 308, with
-// which the server asks for more of an upload. The caller closes the body.
+// request sends a request. It returns the response if the status is a success or 308. The server uses 308 to ask
+// for the next part of an upload. The caller closes the body.
 func (g google) request(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
 	if len(q) > 0 {
 		target += "?" + q.Encode()

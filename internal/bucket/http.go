@@ -22,13 +22,13 @@ var connections = &http.Transport{
 	DisableCompression:  true,
 }
 
-// loginClient requests tokens, outside any budget.
+// loginClient requests access tokens. Its requests don't count against any budget.
 var loginClient = &http.Client{Transport: connections, Timeout: loginTimeout}
 
 // CloseIdleConnections closes the connections that no request is using.
 func CloseIdleConnections() { connections.CloseIdleConnections() }
 
-// transport keeps requests within their server's budget, and ends those that stall.
+// transport keeps requests within their server's budget, and cancels stalled requests.
 type transport struct {
 	server      *server
 	connections *http.Transport
@@ -39,8 +39,8 @@ func (t transport) client() *http.Client {
 	return &http.Client{Transport: t, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
 }
 
-// RoundTrip implements http.RoundTripper. A request leaves the budget when its response begins. So a caller
-// may keep any number of bodies open, and still send the request that it needs to go on.
+// RoundTrip implements http.RoundTripper. A request stops counting against the budget when its response begins. So
+// a caller can keep any number of bodies open without blocking its own next request.
 func (t transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if t.server.isStore {
 		return t.send(req)
@@ -91,7 +91,7 @@ func (b requestBody) Read(p []byte) (int, error) {
 	return b.ReadCloser.Read(p)
 }
 
-// responseBody runs a timer only during Read, because a slow caller is no stall.
+// responseBody runs the stall timer only during Read, so that a slow caller doesn't look like a stalled server.
 type responseBody struct {
 	body    io.ReadCloser
 	stalled *time.Timer

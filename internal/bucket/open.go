@@ -50,8 +50,8 @@ var services = map[string]service{
 	},
 }
 
-// Open returns the bucket or web server of a location. It sends no request, and looks for credentials at the
-// first one. A process should open a bucket once, so that all its requests share one budget.
+// Open returns the bucket or web server of a location. It sends no request, and the credentials are looked up on
+// first use. A process should open a bucket once, so that all its requests share one budget.
 func Open(l location.Location, s Settings) (Bucket, error) {
 	if err := checkBucket(l); err != nil {
 		return nil, err
@@ -68,7 +68,7 @@ func Open(l location.Location, s Settings) (Bucket, error) {
 	return &cloud{server: server, service: service, connect: connect, connecting: make(chan struct{}, 1)}, nil
 }
 
-// bucketName matches the names that mean the same in every part of a URL.
+// bucketName matches the bucket names that are safe to use unescaped in any part of a URL.
 var bucketName = regexp.MustCompile(`^[\w$][\w.-]*$`)
 
 // checkBucket checks a location's scheme and bucket. Its errors quote neither, since they may hold a secret.

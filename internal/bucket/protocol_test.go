@@ -19,7 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// These tests show what the emulators can't, with servers that play one part of a cloud's protocol.
+// These tests cover behaviour that the emulators can't produce. Each uses a fake server for one part of a cloud's
+// protocol.
 
 // fake opens a bucket with credentials, whose server is a handler behind a proxy.
 func fake(t *testing.T, scheme string, handle http.HandlerFunc) (*cloud, *storetest.Proxy) {
@@ -174,8 +175,8 @@ func TestOnlyAStoreNeedsOrderedPages(t *testing.T) {
 	wantError(t, err, ErrRefused, "a comes after c")
 }
 
-// fakeUploads plays S3's multipart uploads. A part's ETag is its size or its source's range. The channel
-// gets those of a finished upload.
+// fakeUploads fakes S3's multipart uploads. A part's ETag is its size, or for a copy the range of its source. The
+// channel receives the ETags of each finished upload.
 func fakeUploads(t *testing.T) (*cloud, *storetest.Proxy, <-chan []string) {
 	finished := make(chan []string, 1)
 	b, proxy := fake(t, location.S3, func(w http.ResponseWriter, r *http.Request) {

@@ -15,13 +15,13 @@ type response struct {
 	body         io.ReadCloser
 	version      string
 	contentRange string // the header; it is empty if the body is the whole object
-	length       int64  // of the body; negative if unknown
+	length       int64  // the body's size; negative if unknown
 }
 
 // getter sends one GET, as client.get does.
 type getter func(ctx context.Context, o Object, offset, length int64) (response, error)
 
-// unknownEnd is the end of a range that goes to the end of an object of unknown size.
+// unknownEnd is the end offset of a range that extends to the end of an object whose size is unknown.
 const unknownEnd = math.MaxInt64
 
 // span returns where the body starts in the object, and the object's size or unknownEnd.
@@ -61,13 +61,13 @@ type reader struct {
 	mu          sync.Mutex // Close may interrupt a Read
 	object      Object
 	offset, end int64         // the bytes still to read
-	body        io.ReadCloser // nil after a break
+	body        io.ReadCloser // nil after the connection broke
 	err         error         // ends all reading
 }
 
 func (s *server) read(ctx context.Context, get getter, o Object, offset, length int64) (io.ReadCloser, error) {
 	if o.Version == "" {
-		o.Size = 0 // it may be that of another version
+		o.Size = 0 // the size may belong to another version
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	r := &reader{ctx: ctx, cancel: cancel, server: s, get: get, object: o, offset: offset, end: unknownEnd}
@@ -108,7 +108,8 @@ func (r *reader) open() error {
 	return err
 }
 
-// Read implements io.Reader. Each call has its own retries, so a long read survives any number of breaks.
+// Read implements io.Reader. Each call has its own retries, so a long read survives any number of broken
+// connections.
 func (r *reader) Read(p []byte) (n int, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

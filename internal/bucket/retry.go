@@ -17,8 +17,9 @@ import (
 const (
 	firstBackoff = 100 * time.Millisecond
 	maxBackoff   = 5 * time.Second
-	// fewTries take at most 1.5 s of pauses. They are all that a store gets, or a server that has never
-	// answered. Other requests go on for retryTime, and are logged.
+	// fewTries is the number of attempts for a request to a store, or to a server that has never answered. The
+	// pauses between these attempts add up to at most 1.5 s. Other requests are retried for retryTime, and are
+	// logged.
 	fewTries    = 5
 	retryTime   = time.Minute
 	idleTimeout = 30 * time.Second
@@ -27,7 +28,7 @@ const (
 
 var logger atomic.Pointer[slog.Logger]
 
-// SetLogger sets where this process warns of requests that keep failing.
+// SetLogger sets the logger for warnings about requests that keep failing.
 func SetLogger(l *slog.Logger) { logger.Store(l) }
 
 // server is the state that all requests to one bucket or web server share.
@@ -51,7 +52,7 @@ func newServer(l location.Location, isStore bool) *server {
 // retry repeats a request after transient failures, with exponential backoff and jitter. It returns an
 // *Error about the key, or the context's error.
 func (s *server) retry(ctx context.Context, key string, request func() error) error {
-	if !s.isStore { // the worker measures its store, of whatever kind
+	if !s.isStore { // the worker has its own metrics for every kind of store
 		defer linkwait.On(ctx, linkwait.Bucket)()
 	}
 	var firstFailure time.Time

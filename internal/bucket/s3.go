@@ -26,12 +26,13 @@ type s3 struct {
 	transport   transport
 	credentials aws.CredentialsProvider // nil for unsigned requests
 	region      string                  // as configured
-	redirected  *atomic.Pointer[string] // the region that the server has named instead
+	redirected  *atomic.Pointer[string] // the correct region, if the server has named another one
 }
 
 func (s *s3) signs() bool { return s.credentials != nil }
 
-// call runs a request in the bucket's region. The server may correct that region once.
+// call runs a request in the bucket's region. If the server names a different region, call repeats the request
+// there once.
 func (s *s3) call(ctx context.Context, request func(*minio.Core) error) error {
 	region := *cmp.Or(s.redirected.Load(), &s.region)
 	core, err := s.core(ctx, region)
@@ -58,8 +59,8 @@ func (s *s3) call(ctx context.Context, request func(*minio.Core) error) error {
 	return f
 }
 
-// core returns minio-go's client for one request, with the current credentials. It takes microseconds to
-// make, and has no connections of its own.
+// core returns a minio-go client for one request, with the current credentials. Creating the client takes
+// microseconds, and it has no connections of its own.
 func (s *s3) core(ctx context.Context, region string) (_ *minio.Core, err error) {
 	var keys aws.Credentials
 	if s.signs() {
@@ -77,12 +78,14 @@ func (s *s3) core(ctx context.Context, region string) (_ *minio.Core, err error)
 	if err != nil {
 		return nil, &failure{class: badSetup, text: err.Error()}
 	}
-	// minio-go would always use these hosts, which firewalls and private DNS that suit the AWS tools may not know.
+	// By default, minio-go always uses the dual-stack hosts. Firewalls and private DNS that are set up for the AWS
+	// tools may not know those hosts.
 	core.SetS3EnableDualstack(strings.Contains(s.endpoint.Host, ".dualstack."))
 	return core, nil
 }
 
-// contextTransport gives requests a context. minio-go takes none for a single page of a listing.
+// contextTransport attaches a context to each request. It is needed because minio-go's call for a single page of a
+// listing takes no context.
 type contextTransport struct {
 	ctx context.Context
 	transport
@@ -241,6 +244,6 @@ func (s *s3) remove(ctx context.Context, keys []string) error {
 				return result.Err
 			}
 		}
-		return ctx.Err() // the results end silently with the context
+		return ctx.Err() // the results channel closes without an error when ctx ends
 	})
 }

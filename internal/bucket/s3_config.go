@@ -23,7 +23,7 @@ import (
 // renewalMargin is how long before their expiry temporary credentials are renewed.
 const renewalMargin = time.Minute
 
-// openS3 takes credentials, region and endpoint from where the AWS command line takes them.
+// openS3 opens a bucket. It finds the credentials, region and endpoint in the same way as the AWS CLI.
 func openS3(name string, s Settings, t transport) (connector, error) {
 	redirected := new(atomic.Pointer[string])
 	return func(ctx context.Context) (client, error) {
@@ -88,7 +88,7 @@ func hasCredentials(ctx context.Context, provider aws.CredentialsProvider) bool 
 
 // awsLoginFailure interprets an error of the credentials' provider.
 func awsLoginFailure(err error) error {
-	if strings.Contains(err.Error(), "parse failed of process output") { // the error quotes that output
+	if strings.Contains(err.Error(), "parse failed of process output") { // hide the error, which quotes the process's output
 		return &failure{class: badCredentials, text: "the output of credential_process is not valid JSON"}
 	}
 	if _, outage := errors.AsType[*retry.MaxAttemptsError](err); outage || errors.Is(err, context.DeadlineExceeded) {

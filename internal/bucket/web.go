@@ -16,8 +16,8 @@ import (
 
 const maxRedirects = 10
 
-// web implements Bucket for a web server. It reads a file in ranges if the server has ranges and a strong
-// ETag for it. Otherwise it downloads the file, and the version is the content's hash.
+// web implements Bucket for a web server. It reads a file in ranges if the server supports range requests and
+// gives the file a strong ETag. Otherwise it downloads the whole file, and the version is the content's hash.
 type web struct {
 	*server
 	http *http.Client
@@ -47,8 +47,8 @@ func checkRedirect(next *http.Request, via []*http.Request, check func(url strin
 	return nil
 }
 
-// request sends a GET, and returns a response with content. It sets no condition, because a server that
-// redirects would apply that to the redirect.
+// request sends a GET, and returns a response with content. It sends no conditional headers, because a server that
+// redirects would apply them to the redirect itself.
 func (w *web) request(ctx context.Context, key, span string) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, w.location.WithKey(key), nil)
 	if err != nil {
@@ -83,7 +83,8 @@ func webResponse(resp *http.Response) response {
 	return r
 }
 
-// isPlainETag reports whether an ETag can travel in a plan, and can't be taken for the version of a download.
+// isPlainETag reports whether an ETag is safe to store in a plan, and can't be mistaken for the version of a
+// downloaded file.
 func isPlainETag(etag string) bool {
 	const maxBytes = 128
 	printable := !strings.ContainsFunc(etag, func(r rune) bool { return r < ' ' || r > '~' })
@@ -147,7 +148,8 @@ func (w *web) Read(ctx context.Context, o Object, offset, length int64) (_ io.Re
 }
 
 func (w *web) getRange(ctx context.Context, o Object, offset, length int64) (response, error) {
-	// The answer to a range has the file's size, which shows a cut that looks like the end.
+	// Always request a range. The response then states the file's size, so a truncated body can't be mistaken for
+	// the end of the file.
 	resp, err := w.request(ctx, o.Key, cmp.Or(byteRange(offset, length), "bytes=0-"))
 	if is(err, pastEnd) {
 		if now, err := w.stat(ctx, o.Key); err != nil {

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// forgetDownloads makes the test continue like another process.
+// forgetDownloads empties the download cache, so that the test continues as if in another process.
 func forgetDownloads(t *testing.T) {
 	old := downloads
 	t.Cleanup(func() { downloads = old })
@@ -30,7 +30,7 @@ func TestWebServers(t *testing.T) {
 		"ranges": serveObject,
 		"no ranges": func(w http.ResponseWriter, _ *http.Request, content string) {
 			w.Header().Set("ETag", `"same"`)
-			w.(http.Flusher).Flush() // and no length
+			w.(http.Flusher).Flush() // flush, so that the response has no Content-Length
 			fmt.Fprint(w, content)
 		},
 		"weak ETag": func(w http.ResponseWriter, r *http.Request, content string) {

@@ -22,17 +22,17 @@ const (
 	// partBytes is the size of a part, and the limit for a single put. S3 requires at least 5 MiB, and some
 	// compatible servers require equal parts.
 	partBytes = 8 << 20
-	// copyPartBytes is the most that one request copies. S3 allows 5 GB, but parts are copied in parallel,
-	// and within the idle timeout.
+	// copyPartBytes is the maximum size that one request copies. S3 allows 5 GB, but smaller parts can be copied
+	// in parallel, and finish within the idle timeout.
 	copyPartBytes = 256 << 20
-	copyRequests  = 8 // at once, for one object
+	copyRequests  = 8 // concurrent requests for one object
 	abortTimeout  = 10 * time.Second
 	// writerKey is the metadata key of the writer ID.
 	writerKey = "writer"
 )
 
-// spareParts bounds the memory of uploads. Each Create holds one part. All of a process together hold this
-// many more, which are sent in the background.
+// spareParts bounds the memory of uploads. Each Create holds one part. In addition, all uploads of a process share
+// this many parts, which are sent in the background.
 var spareParts = semaphore.NewWeighted(8)
 
 // upload describes an object that is being written.
@@ -73,7 +73,8 @@ func readPart(buffer []byte, content *bufio.Reader) (part []byte, last bool, err
 	return filled.Bytes(), false, err
 }
 
-// resolve determines the outcome of a write that has returned an error, from the object's writer ID.
+// resolve finds out whether a write that returned an error has succeeded after all. It compares the writer ID of
+// the stored object with the upload's.
 func (b *cloud) resolve(ctx context.Context, u upload, err error) error {
 	if err == nil || errors.Is(err, fs.ErrPermission) {
 		return err
@@ -96,8 +97,8 @@ func (b *cloud) resolve(ctx context.Context, u upload, err error) error {
 	return errLookup
 }
 
-// multipart writes an object from the parts whose IDs send returns. It aborts a failed upload, because open
-// uploads cost money and appear in no listing.
+// multipart runs a multipart upload. The function send uploads the parts and returns their IDs. A failed upload is
+// aborted, because unfinished uploads cost money and don't appear in listings.
 func (b *cloud) multipart(ctx context.Context, u upload, send func(upload) ([]*string, error)) error {
 	err := b.do(ctx, u.key, func(c client) (err error) {
 		u.id, err = c.begin(ctx, u)
@@ -122,8 +123,8 @@ func (b *cloud) multipart(ctx context.Context, u upload, send func(upload) ([]*s
 	return err
 }
 
-// putParts sends the first part and the rest. It never waits for a spare part: without one, it sends a part
-// before it reads the next.
+// putParts sends the first part, and then the rest of the content. It never waits for spareParts: if no spare part
+// is free, it sends each part before it reads the next.
 func (b *cloud) putParts(ctx context.Context, u upload, part []byte, rest *bufio.Reader) (ids []*string, err error) {
 	group, sending := errgroup.WithContext(ctx)
 	parallel := !b.service.orderedParts && !b.isStore

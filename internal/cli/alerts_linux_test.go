@@ -61,7 +61,7 @@ scrape_configs:
 	return prometheusServer{w, free.Addr().String()}
 }
 
-// firing returns the firing alerts, sorted. Each is its name, followed by its stream or pool.
+// firing returns the firing alerts, sorted. Each entry is the alert's name, followed by its stream or pool.
 func (p prometheusServer) firing() (alerts []string, err error) {
 	answer, err := http.Get("http://" + p.address + "/api/v1/query?query=" + `ALERTS{alertstate="firing"}%20or%20millrace_leads`)
 	if err != nil {
@@ -85,7 +85,8 @@ func (p prometheusServer) firing() (alerts []string, err error) {
 	return alerts, nil
 }
 
-// await waits until exactly these alerts fire, apart from those that the test's failures also cause.
+// await waits until exactly the given alerts fire. It ignores alerts that fire as a side effect of the test's
+// failures.
 func (p prometheusServer) await(want ...string) {
 	p.Helper()
 	want = slices.Sorted(slices.Values(want))
@@ -170,7 +171,8 @@ func resize(t *testing.T, disk, size string) {
 	}
 }
 
-// crashWorker kills the process of a pool's one worker, each time when the coordinator knows of the last crash.
+// crashWorker kills the process of a pool's only worker several times. Before each kill, it waits until the
+// coordinator knows of the previous crash.
 func (w *world) crashWorker(up *process, times uint32) {
 	w.output(w.run("", "submit", "--wait", "--quiet", "--command=cat", "data/healthy.json")) // the worker has started
 	files, _ := filepath.Glob(up.facts["folder"] + "/*.pid")

@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// The functions of these tests take the number out of their record, log the call, and emit the number.
-// Then they fail: always for some numbers, and once for others.
+// The functions in these tests extract the number from their record, log the call, and emit the number. Then they
+// may fail: on every call for some numbers, and only once for others.
 func alwaysFails(n int) bool { return n%331 == 0 || n == 500 || n == 501 }
 func failsOnce(n int) bool   { return n%250 == 7 }
 
@@ -78,7 +78,7 @@ func gzipAt(level int, text string) string {
 	return b.String()
 }
 
-// moodyWorld has the module, the job, and the files.
+// moodyWorld returns a world with the Python module, the job file and the given files.
 func moodyWorld(t *testing.T, job string, files map[string]string) *world {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip("the test needs Python")
@@ -101,7 +101,7 @@ func (w *world) loggedCalls() map[int]int {
 	return calls
 }
 
-// Whatever the source, a failed call costs no other call, and every record is counted once.
+// For every kind of source, a failed call causes no other call to be repeated, and every record is counted once.
 func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 	t.Parallel()
 	const records = 1000
@@ -109,8 +109,8 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 	csv := "n,text\n" + formatEach("%d,\"two\nlines\"\r\n", 0, records)
 	for name, source := range map[string]struct {
 		files      map[string]string
-		convert    string // the file that is made of a.csv
-		before     string // a query
+		convert    string // the file that a.csv is converted to
+		before     string // a query that runs before the function
 		unreadable int64  // only for Python
 		long       bool
 	}{
@@ -199,7 +199,7 @@ func TestEverySlotCallsTheFunction(t *testing.T) {
 			}
 			w := moodyWorld(t, "source: "+job+"{python: 'f.py:f'}]\n", map[string]string{
 				"n.txt": lines, "n.txt.gz": gzipAt(gzip.BestSpeed, lines),
-				// No call returns before eight processes have had one.
+				// No call returns until eight processes have each received a call.
 				"f.py": "import glob, os, time\nmet = []\ndef f(x):\n    while len(met) < 8:\n        open('pid%d' % os.getpid(), 'w').close()\n" +
 					"        met[:] = glob.glob('pid*'); time.sleep(0.02)\n    return str(os.getpid())\n",
 			})
@@ -226,8 +226,8 @@ func TestLimitStopsTheCalls(t *testing.T) {
 	}
 }
 
-// On two workers, a good record has one call. That also holds when the bad ones are retried later, and
-// when the records come from an earlier stage.
+// On two workers, each good record is passed to exactly one call. That also holds when the bad records are retried
+// later, and when the records come from an earlier stage.
 func TestClusterCallsEachRecordOnce(t *testing.T) {
 	needSQL(t)
 	t.Parallel()

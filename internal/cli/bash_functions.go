@@ -12,9 +12,9 @@ import (
 // commandName matches a word at a place where a script calls a program or a function.
 var commandName = regexp.MustCompile("(?:^|[;&|(`\n])" + `\s*(?:(?:if|then|elif|else|while|until|do|time|[!{]|\w+=\S*)\s+)*([^\s;&|()<>]+)`)
 
-// useBashFunctions makes bash run each command that calls a function of `export -f`, because other shells drop
-// such functions. It returns the name of one, or "". A program of the same name wins, since some systems export
-// functions such as which.
+// useBashFunctions selects bash for each command that calls a function exported with `export -f`, because other
+// shells drop such functions. It returns the name of one such function, or "". A program with the same name takes
+// precedence, because some systems export functions such as `which`.
 func useBashFunctions(spec *pb.JobSpec) (function string) {
 	for _, stage := range jobspec.Stages(spec) {
 		calls := 1

@@ -14,7 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// listBookmarks prints the bookmarks of both places that have a filter's user and text.
+// listBookmarks prints the bookmarks of this machine and of the cluster that match the filter's user and search
+// text.
 func (p *places) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) error {
 	all, err := p.bookmarks(ctx)
 	defer p.noteIfDown(err, "bookmarks")

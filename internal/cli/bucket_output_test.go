@@ -93,7 +93,7 @@ func TestBucketOutputFolders(t *testing.T) {
 		w.wantKeys("out2/", "out2/x/a +.txt", "out2/y/b.txt")
 		w.want(cat("a.txt", "-o", "https://example.com/x.txt"), 2, "", "can only be read")
 
-		// A refused upload is no fault of a record.
+		// A refused upload is not blamed on a record.
 		w.bucket.Hook(func(r storetest.Request) (f storetest.Fault) {
 			if r.Op == storetest.Write && !slices.Contains([]string{"marker", "empty"}, filepath.Base(r.Key)) {
 				f.Status = http.StatusForbidden
@@ -149,7 +149,7 @@ func TestBucketOutputAfterCtrlC(t *testing.T) {
 		interrupt(append(runArgs("--keep=0"), job...))
 		w.wantKeys("")
 		interrupt(runArgs(job...))
-		saved := interrupt(runArgs(job...)) // it replaces the run before it
+		saved := interrupt(runArgs(job...)) // this run replaces the previous one
 		w.wantKeys("out/part")
 		w.write("again", "")
 		w.write("ran", "")
@@ -159,7 +159,7 @@ func TestBucketOutputAfterCtrlC(t *testing.T) {
 	})
 }
 
-// The process is killed when the server has made a change, before it learns of that.
+// The process is killed after the server has made a change, but before the process gets the response.
 func TestBucketOutputSurvivesKillAtEachChange(t *testing.T) {
 	eachLake(t, func(w lake) {
 		modes, step := map[string]string{"--append": "a b old"}, int64(3)
@@ -188,7 +188,8 @@ func TestBucketOutputSurvivesKillAtEachChange(t *testing.T) {
 	})
 }
 
-// killAtChange runs a process, and reports whether it made that many changes to the bucket.
+// killAtChange runs a process, and kills it at the given number of changes to the bucket. It reports whether the
+// process made that many changes.
 func (w lake) killAtChange(at int64, args []string) bool {
 	cmd, started := w.command(args...), make(chan struct{})
 	var changes, answered atomic.Int64

@@ -8,19 +8,19 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 )
 
-// chainFiles has steps that show their limits.
+// chainFiles has scripts whose behaviour reveals the limits of their steps.
 var chainFiles = map[string]string{
 	"one.txt": "a\n", "four.txt": "a\nb\nc\nd\n",
-	// It fails if another run holds the lock.
+	// This script fails if another run holds the lock.
 	"alone.sh": `cd "$(dirname "$0")" && mkdir lock && sleep 0.05 && rmdir lock && echo "$1"`,
-	// It ends only if four runs overlap.
+	// This script ends only if four runs overlap.
 	"meet.sh": `cd "$(dirname "$0")"; touch "met.$1"; until [ "$(ls met.* | wc -l)" -eq 4 ]; do sleep 0.02; done; echo "$1"`,
-	// It logs its runs in the file $1, and fails until there are $2.
+	// This script logs each run in the file $1, and fails until it has run $2 times.
 	"tries.sh": `cd "$(dirname "$0")"; echo x >>"$1"; [ "$(wc -l <"$1")" -ge "$2" ] && echo "$3"`,
 }
 
-// hereAndOnACluster runs a test with run, and with submit on two workers. Its function starts a job. The word
-// DIR in the job's flags is the world's folder.
+// hereAndOnACluster runs a test twice: with `run`, and with `submit` on two workers. The test calls start to start
+// a job. The word DIR in the job's flags stands for the world's folder.
 func hereAndOnACluster(t *testing.T, test func(w *world, start func(flags string) outcome)) {
 	needSQL(t)
 	t.Parallel()
@@ -50,7 +50,7 @@ func TestEachStepHasItsLimits(t *testing.T) {
 
 		w.output(start("four.txt --each-line --shell --command 'echo {} >{out}' -j 4 --command 'sh DIR/alone.sh {}' -j 1"))
 
-		// With one rate for both, the second step would wait for an hour.
+		// If both steps shared one rate limit, the second step would wait for an hour.
 		w.want(start("one.txt --rate 1/h --command cat --command cat"), 0, "a\n")
 		w.want(start("four.txt --each-line --command echo --command echo --rate 1/h --sql 'SELECT count(*) FROM input' --deadline 1s"), 1, "", "deadline")
 
@@ -98,7 +98,8 @@ stages: [{command: sh add.sh}, {command: sh add.sh, name: middle}, {command: sh 
 	w.want(w.line("retry --step 1,3 --env V=number"), 0, "a number name number none\n")
 }
 
-// A retry that plans again must get the stages of the finished batches, although the limits would now give others.
+// A retry that plans again must get the same stages as the finished batches had, although the new limits would
+// lead to different stages.
 func TestRetryKeepsTheStagesOfAChain(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in.txt": "a\nb\n", "f.py": "import os\ndef f(line):\n    assert line == 'a' or 'OK' in os.environ\n    return line\n"})

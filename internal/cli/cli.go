@@ -127,7 +127,8 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	if supervisor.IsChild() {
 		return a.childMain(ctx)
 	}
-	// A client that parses a query must not go on beside a statement that eats its memory.
+	// Exit if DuckDB exceeds its limits. Even a client that only parses a query must not keep running while a
+	// statement uses up its memory.
 	duckdb.DefaultLimits.Exceeded = func(err error) {
 		status := a.report(usage("%w", err))
 		temp.Abandon()
@@ -150,13 +151,13 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	return a.report(a.endReports(ctx, cmd, cmp.Or(err, help.Err())))
 }
 
-// forParser rewrites the arguments that the parser of flags would misread.
+// forParser rewrites the arguments that the flag parser would misread.
 func forParser(root *cobra.Command, args []string) ([]string, error) {
 	args, err := jobflags.ProtectLists(root, jobflags.JoinOptionalValues(args))
 	return protectComments(args), err
 }
 
-// checkRepeats refuses a flag that takes one value and is typed twice.
+// checkRepeats returns an error if a single-valued flag is given twice.
 func (a *app) checkRepeats(cmd *cobra.Command) error {
 	args, err := forParser(cmd.Root(), a.typed)
 	if err != nil {
@@ -169,7 +170,7 @@ func (a *app) checkRepeats(cmd *cobra.Command) error {
 	return err
 }
 
-// commaLists names the flags whose one value is a list with commas.
+// commaLists names the flags that take a single comma-separated list.
 var commaLists = []string{"types", "columns", "partition-by", "ok-exit", "ssh", "gpu-devices"}
 
 // duplicateWindow is the period after the first SIGINT or SIGTERM in which further signals are ignored.
@@ -226,8 +227,8 @@ func untilHangup(parent context.Context) (context.Context, func()) {
 // errStuck is the error of abandonAfter.
 var errStuck = errors.New("it was still blocked after the signal")
 
-// abandonAfter runs a task that may block forever, and returns its error. Once ctx has ended, it waits
-// only for the given time. Then it returns errStuck, and leaves the task behind for the process to exit.
+// abandonAfter runs a task that may block forever, and returns its error. Once ctx has ended, it waits only for
+// the grace period. Then it returns errStuck, and leaves the task running until the process exits.
 func abandonAfter(ctx context.Context, grace time.Duration, task func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- task() }()
@@ -333,7 +334,7 @@ Exit statuses:
 				return nil // tab completion is running; fetchNames loads the settings later
 			}
 			if cmd.Name() == "pickle" {
-				return nil // it has no settings
+				return nil // this command has no settings
 			}
 			a.command = cmd.CommandPath()
 			if err := a.checkRepeats(cmd); err != nil {
@@ -351,7 +352,7 @@ Exit statuses:
 	a.addRootFlags(root)
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if args := cmd.Flags().Args(); cmd == root && len(args) > 0 && otherSpellings[args[0]] != "" {
-			return rootArgs(cmd, args) // the flag belongs to the command that the user means
+			return rootArgs(cmd, args) // report the unknown command instead of its flag
 		}
 		return usage("%w%s%w", withFlagNote(err), suggestFlag(cmd, err), seeHelp{cmd})
 	})

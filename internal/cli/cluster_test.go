@@ -24,12 +24,12 @@ type process struct {
 	*world
 	cmd    *exec.Cmd
 	stderr *bytes.Buffer
-	facts  map[string]string // the facts that it printed at its start
+	facts  map[string]string // the values that it printed at startup
 	ended  bool
 }
 
-// serve starts a coordinator or a worker, and reads the facts that it prints at its start. The
-// process is stopped when the test ends.
+// serve starts a coordinator or a worker, and reads the values that it prints at startup. The process is stopped
+// when the test ends.
 func (w *world) serve(args ...string) *process {
 	w.Helper()
 	p := &process{world: w, cmd: w.command(append(args, "--json")...), stderr: &bytes.Buffer{}}
@@ -140,7 +140,8 @@ func (w *world) decode(text string, into proto.Message) {
 	}
 }
 
-// workers lists the workers. It waits until none is suspected, which a slow worker can be for a moment.
+// workers lists the workers. It waits until no worker is suspected of being down, which can briefly happen to a
+// slow worker.
 func (c *cluster) workers() []*pb.Worker {
 	c.Helper()
 	suspected := func(w *pb.Worker) bool { return w.GetState() == pb.WorkerState_WORKER_STATE_SUSPECTED }

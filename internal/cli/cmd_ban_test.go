@@ -29,8 +29,8 @@ func TestListAndCancelByUser(t *testing.T) {
 	c.want(c.ask("cancel", "--pki", "pki", "--user", "operator"), 0, others+" cancelled\n")
 }
 
-// A ban holds on the standby, before and after it takes over. A login that named only
-// the first coordinator finds the second.
+// A ban applies on the standby, before and after the standby takes over. A login that named only the first
+// coordinator still finds the second.
 func TestABanHoldsOnEveryCoordinator(t *testing.T) {
 	longtest.Skip(t)
 	w := newWorld(t, nil)

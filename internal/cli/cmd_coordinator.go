@@ -236,7 +236,8 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	}
 	switch err := abandonAfter(ctx, coordinatorStopTimeout, func() error { return s.Run(ctx) }); {
 	case errors.Is(err, errStuck):
-		// This is as safe as a crash. The message goes to the log, which doesn't wait for a stalled reader.
+		// Exiting now is as safe as a crash. Use the logger for the message, because the logger doesn't block if
+		// standard error is stalled.
 		logger.Error("the coordinator hangs, and exits without a clean stop", "waited", coordinatorStopTimeout)
 		return &exitError{status: statusFailed}
 	case err != nil && ctx.Err() == nil:

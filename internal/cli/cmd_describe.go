@@ -54,8 +54,8 @@ func (a *app) describeCommand() *cobra.Command {
 	return cmd
 }
 
-// describe plans the job FROM input, and prints what the plan says. Then it runs the query for the summary
-// in its place.
+// describe plans the query `FROM input`, and prints what the plan says about the input. Then it replaces that
+// query with one that summarizes the columns, and runs the job.
 func (a *app) describe(ctx context.Context, job *newJob, o *runOptions) error {
 	r, err := a.newReporter(ctx, nil, job.Spec, &job.report)
 	if err != nil {

@@ -61,7 +61,7 @@ func TestDescribeReadsAPipeOnce(t *testing.T) {
 	}
 }
 
-// The files are more than a plan shows, and too large to count their distinct values exactly.
+// There are more files than a plan lists, and they are too large for an exact count of distinct values.
 func TestDescribeCoversAllFiles(t *testing.T) {
 	needSQL(t)
 	const count, rows = 120, 500
@@ -99,7 +99,8 @@ func TestTheSummaryIsSplit(t *testing.T) {
 	}
 }
 
-// Many columns share their aggregates. Each has a number and its triple, or one text twice, and then a NULL.
+// With many columns, the columns share their aggregates. Each column holds a number and its triple, or the same
+// text twice, followed by a NULL.
 func TestDescribeManyColumns(t *testing.T) {
 	needSQL(t)
 	const count = 100

@@ -168,12 +168,13 @@ func lettersHintIn(job *pb.Job, store string) string {
 	return view.LettersHint(job) + " " + note.Flag("", "store", store)
 }
 
-// retryHintsIn says how a job continues. A coordinator gives that advice for its own failed jobs. The spec may be nil.
+// retryHintsIn returns hints on how to retry a job, which may be in a --store. A coordinator adds such hints to
+// its own failed jobs. The spec may be nil.
 func retryHintsIn(job *pb.Job, spec *pb.JobSpec, store string) []*pb.Note {
 	return note.Add(nil, retryHint(job, store), note.With(advice.ForLimit(job, spec), "store", store))
 }
 
-// retryHint gives the command that retries a job.
+// retryHint returns a note with the command that retries a job.
 func retryHint(job *pb.Job, store string) *pb.Note {
 	kind := note.RetryRun
 	if note.RetryRepeats.In(job.GetNotes()) != nil || note.RetryStartsOver.In(job.GetNotes()) != nil {

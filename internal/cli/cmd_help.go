@@ -68,7 +68,7 @@ func topicList() string {
 
 // topicText returns the page of a help topic, or "" if no topic has that name.
 func topicText(root *cobra.Command, name string) string {
-	run, _, _ := root.Find([]string{runName}) // it exists
+	run, _, _ := root.Find([]string{runName}) // can't fail: the command exists
 	if name == allFlagsTopic {
 		return "These are all flags of millrace run.\n" + flagSections(run, allRunGroups())
 	}

@@ -69,10 +69,11 @@ func (a *app) listCommand() *cobra.Command {
 	})
 }
 
-// isAbsent reports whether an error comes from a cluster that is down, and that the user has not asked for.
+// isAbsent reports whether an error can be ignored: the cluster is down, and the user didn't ask for it with
+// --server.
 func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.namedServer }
 
-// noteIfDown says that a list lacks the items of such a cluster.
+// noteIfDown warns that a listing lacks the cluster's items because the cluster is down.
 func (p *places) noteIfDown(err error, items string) {
 	if p.isAbsent(err) {
 		reason, _, _ := strings.Cut(err.Error(), "\n")
@@ -80,7 +81,8 @@ func (p *places) noteIfDown(err error, items string) {
 	}
 }
 
-// isDown reports whether an error means that the user has no working cluster. Wrong credentials don't.
+// isDown reports whether an error means that the user has no working cluster. It returns false for wrong
+// credentials.
 func (p *places) isDown(err error) bool {
 	if errors.Is(err, errNoAnswer) {
 		text := err.Error() // gRPC keeps only the text of the cause
@@ -90,15 +92,15 @@ func (p *places) isDown(err error) bool {
 	return errors.Is(err, errUpIsDown) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
 }
 
-// list returns a page of the jobs in both places, newest first. The first page has all jobs that have not
-// ended. With an error, list still returns the jobs that it has found.
+// list returns a page of this machine's and the cluster's jobs, newest first. The first page includes all
+// unfinished jobs. If list fails, it still returns the jobs that it has found.
 func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*pb.Job, isCut bool, err error) {
 	skip := int(filter.Skip)
 	end := skip + int(filter.Limit)
 	runs, runsErr := p.listRuns(ctx, filter, end+1)
 	jobs, isCut, err := p.listCluster(ctx, filter, end)
 	for i := 0; len(runs)+len(jobs) > 0; i++ {
-		next := &jobs // each place keeps its own order, so that pages don't overlap
+		next := &jobs // merge the two lists without reordering either, so that pages don't overlap
 		if len(jobs) == 0 || len(runs) > 0 && runs[0].GetSubmitted().AsTime().After(jobs[0].GetSubmitted().AsTime()) {
 			next = &runs
 		}
@@ -144,7 +146,7 @@ func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int
 	return jobs, err
 }
 
-// listCluster is listRuns for the cluster. It also reports whether more jobs match.
+// listCluster is like listRuns, but lists the cluster's jobs. It also reports whether more jobs match.
 func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isCut bool, err error) {
 	if p.store != "" {
 		return nil, false, nil

@@ -33,7 +33,9 @@ func (a *app) logs(ctx context.Context, conn *connection, id string, follow bool
 	}
 	for page, err := range conn.Logs(ctx, id, follow) {
 		if err != nil && follow && isRun(conn.record) && api.CodeOf(err) == api.Unavailable {
-			return a.logs(ctx, conn, id, false) // the run has ended before its first line; after one, the client reconnects
+			// The run ended before it logged anything, so read its saved log. After the first line, the client
+			// would reconnect by itself.
+			return a.logs(ctx, conn, id, false)
 		}
 		if err != nil {
 			return conn.callError(ctx, err)

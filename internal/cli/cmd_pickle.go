@@ -11,8 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 )
 
-// pickleCommand is only for the Python package. Its argument is a python.Conversion as JSON. Without
-// one it converts in the other direction, and prints notes to standard error.
+// pickleCommand returns a hidden command for the Python package. With an argument, a python.Conversion as JSON,
+// the command converts an Arrow stream to pickled values. Without an argument, it converts pickled values to
+// Arrow, and prints notes to standard error.
 func (a *app) pickleCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "pickle [CONVERSION]", Short: "Convert between an Arrow stream and Python's values", Hidden: true, Args: cobra.MaximumNArgs(1),

@@ -42,7 +42,7 @@ it shows the first rows of the result, bad records and program output.`,
 // reportRule lets a report overwrite an earlier one.
 var reportRule = contentRule{
 	replaceable: func(content io.Reader) bool {
-		start, _ := io.ReadAll(io.LimitReader(content, 1<<10)) // an unreadable file is no report
+		start, _ := io.ReadAll(io.LimitReader(content, 1<<10)) // an unreadable file doesn't count as a report
 		return bytes.Contains(start, []byte(`<meta name="generator" content="Millrace">`))
 	},
 	refusal: " and is not a report: name another file after the flag, or delete this one",

@@ -59,7 +59,7 @@ const retryExample = `  # Continue the newest job of this directory
   # Replace a token that has expired
   millrace retry k3x9a-7 --env TOKEN=new`
 
-// onlyLimitsChange is the advice for a job flag that `millrace retry` lacks.
+// onlyLimitsChange is the advice for a user who gives `millrace retry` a job flag that it doesn't accept.
 const onlyLimitsChange = "a retry can't change it, because the finished batches depend on it; " +
 	"start a new job with millrace run or millrace submit, or change a cluster's stream with millrace update. To run only the bad records, take them from millrace dead export"
 
@@ -155,7 +155,8 @@ func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retr
 	return found, nil
 }
 
-// nothingToRetry says that the newest job is complete or running. It fails if no retry can complete the job.
+// nothingToRetry tells the user that the newest job is complete or still running. It returns an error if the job
+// is incomplete and no retry can complete it.
 func (a *app) nothingToRetry(job *pb.Job) error {
 	if obstacle := note.RetryCannotAdd.In(job.GetNotes()); obstacle != nil {
 		return failed(errors.New(view.Plain(obstacle.GetText())))
@@ -194,8 +195,8 @@ func (a *app) retryRun(ctx context.Context, found *record.Record, o *retryOption
 	return a.retryLocal(ctx, found, o.request, o.machine, &o.report)
 }
 
-// checkDefinition refuses the retry of a job whose query file was edited. An edited job file gets a note, because it
-// may differ only in its limits. The header may be nil.
+// checkDefinition refuses to retry a job whose query file was edited. If the job file was edited, it only prints a
+// note, because the edit may affect only the limits. The header may be nil.
 func (a *app) checkDefinition(h *recordpb.Header) error {
 	if h.GetComplete() {
 		return nil
@@ -252,7 +253,8 @@ func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Rec
 	return a.sendRetry(ctx, conn, retry, &o.report)
 }
 
-// matches reports whether a receipt is for this job, and the caller owns the job. The user is from --user.
+// matches reports whether a receipt belongs to this job, and the caller owns the job. The argument user is the
+// value of --user.
 func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string) bool {
 	sameJob := sharesServer(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
 	if conn.tls.Set() {
@@ -261,7 +263,7 @@ func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string
 	return sameJob && job.GetUser() == cmp.Or(user, receipt.GetJob().GetUser())
 }
 
-// restore directs a retry's result to the job's own output, unless that file has been written since.
+// restore sends a retry's result to the job's original output file, unless that file has been modified since.
 func (o *reportOptions) restore(rec *record.Record) error {
 	file := outputFileOf(rec)
 	version := runner.FileVersion(file)

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// picky is a program that fails on the lines that the file "broken" in its folder lists.
+// picky is a program that fails on the lines that are listed in the file "broken" in its folder.
 const picky = `lines=$(cat; echo .)
 if printf %s "${lines%.}" | grep -q -F -f "$(dirname "$0")/broken"; then echo 'it breaks' >&2; exit 3; fi
 printf %s "${lines%.}"
@@ -45,8 +45,8 @@ func (c *cluster) submitPicky(args ...string) string {
 	return id
 }
 
-// A retried record that succeeds appears at its place in the result. One that fails again can be
-// retried again.
+// A retried record that succeeds appears at its place in the result. A record that fails again can be retried
+// again.
 func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
 	c := breaking(t)
 	id := c.submitPicky()
@@ -195,7 +195,7 @@ func TestAFailedJobContinues(t *testing.T) {
 	wantRuns(t, c.dir)
 }
 
-// A retry never reads a changed file by an old plan.
+// A retry never uses an old plan to read a changed file.
 func TestRetryWithChangedInput(t *testing.T) {
 	c := newWorld(t, fourFiles).cluster()
 	c.worker("w1")

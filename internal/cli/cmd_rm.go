@@ -33,7 +33,7 @@ func (p *places) remove(ctx context.Context, id string) error {
 	if bookmark.IsID(id) {
 		return p.removeBookmark(ctx, id)
 	}
-	if found, _ := p.find(ctx, id); isRun(found) { // apply reports the error
+	if found, _ := p.find(ctx, id); isRun(found) { // if find fails, apply reports the error below
 		return found.Remove(ctx)
 	}
 	return p.apply(ctx, id, func(ctx context.Context, conn *connection, id string) error { return conn.Remove(ctx, id) })

@@ -31,7 +31,7 @@ import (
 
 const runName, ifChangedFlag = "run", jobflags.IfChanged
 
-// keyOfBookmark ends the help of --key.
+// keyOfBookmark is the last part of the help text for --key.
 const keyOfBookmark = "; with --incremental or --follow, it names the bookmark of all runs"
 
 // jobArgs describes the arguments of `run`, `submit` and `update` in their usage lines.
@@ -105,7 +105,8 @@ func (a *app) runCommand() *cobra.Command {
 	return cmd
 }
 
-// checkUntil refuses a run that looks as if it continued where the last one has ended.
+// checkUntil refuses --until together with --store or --key, unless the job is incremental. The user would expect
+// such a run to continue where the last run ended, but it would start over.
 func checkUntil(flags *pflag.FlagSet, spec *pb.JobSpec) error {
 	for _, name := range []string{"store", "key"} {
 		if flags.Changed("until") && flags.Changed(name) && !spec.GetIncremental() {
@@ -138,7 +139,7 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 	return o
 }
 
-// addMachineFlags adds the flags that `run` shares with the retry of a local run.
+// addMachineFlags adds the flags that `run` shares with `retry` of a local run.
 func addMachineFlags(cmd *cobra.Command) *runOptions {
 	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
@@ -194,7 +195,7 @@ func (j *newJob) parse(args []string) (err error) {
 		return &exitError{statusUsage, err}
 	}
 	j.report.file, j.report.overwrite, j.report.queries = j.OutputFile, j.Overwrite, j.Queries
-	if j.Spec.GetIncremental() { // the bookmark says whether an existing file is the job's own
+	if j.Spec.GetIncremental() { // the bookmark will tell whether an existing file is this job's own output
 		j.report.overwrite = true
 	}
 	j.report.format, j.report.csv = cmp.Or(j.report.format, j.Format), j.CSV
@@ -248,7 +249,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	return a.runReported(ctx, r, func() error { return a.runHere(ctx, r, job, o) })
 }
 
-// runHere gives this process to a job, and runs it. The reporter gets the job's events and result.
+// runHere configures this process for a job, and runs the job. The reporter gets the job's events and result.
 func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
 	o.MemoryBytes = cmp.Or(o.MemoryBytes, job.Spec.GetLimits().GetMaxMemoryBytes())
 	o.AddSlots = o.Slots == 0

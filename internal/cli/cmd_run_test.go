@@ -130,7 +130,7 @@ func TestBadRecordsEverywhere(t *testing.T) {
 	}
 }
 
-// Values after the sample that determined the types are neither rounded nor lost.
+// Values that come after the sample for type detection are neither rounded nor lost.
 func TestValuesAfterTheSample(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

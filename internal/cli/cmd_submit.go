@@ -116,7 +116,8 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.BoolVar(&o.temporaryKey, "temporary-key", false, "the key is made up, and need not outlive its job")
 	f.Lookup("temporary-key").Hidden = true
 	f.BoolVar(&o.dryRun, "dry-run", false, "submit nothing, and do what millrace run --dry-run does on this machine")
-	f.Var(settings.Func("size", func(s string) (err error) { // no setting, because MILLRACE_MAX_MEMORY describes a process
+	// This flag is not a setting, because MILLRACE_MAX_MEMORY is the limit of a process and not of a job.
+	f.Var(settings.Func("size", func(s string) (err error) {
 		o.memoryBytes, err = jobspec.ParseBytes(s)
 		return err
 	}), "max-memory", "the job's memory limit on each worker (default: the worker's limit)")
@@ -177,7 +178,8 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 		}
 		defer r.close()
 		if formatIsOpen && r.out.Format != "" && job.Spec.GetFollow() == nil {
-			// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores none.
+			// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores
+			// no result.
 			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 		}
 		o.Receipt = &recordpb.Header{Server: conn.server, NamedServer: o.server.Changed, Definitions: runner.DefinitionsIn(job.Files...)}
@@ -193,7 +195,8 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	})
 }
 
-// applyEarlierReceipt lets a repeated key get past the output file that its job has written.
+// applyEarlierReceipt handles a submit that repeats an earlier --key. If the earlier job wrote the existing output
+// file, the submit must not fail because that file exists.
 func (o *submitOptions) applyEarlierReceipt(ctx context.Context, report *reportOptions) {
 	if o.Key == "" || runner.FileVersion(report.file) == "" {
 		return

@@ -88,7 +88,7 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	if err != nil {
 		return err
 	}
-	private.Protect(a.stdout) // the shell creates the file of >FILE by the umask
+	private.Protect(a.stdout) // with >FILE, the shell's umask may leave the token readable by others
 	if a.json {
 		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.valid).UTC().Truncate(time.Second)})
 	}

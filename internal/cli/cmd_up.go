@@ -23,7 +23,7 @@ import (
 
 const upName = "up"
 
-// launchers returns the subcommands of `up`. Each is in a file cmd_up_NAME.go. It adds its own flags,
+// launchers returns the subcommands of `up`. Each subcommand is in a file cmd_up_NAME.go. It adds its own flags,
 // calls addUpFlags, and runs app.up.
 func (a *app) launchers() []*cobra.Command {
 	return []*cobra.Command{
@@ -58,19 +58,20 @@ command adds a pool to a cluster that exists.`,
 	return cmd
 }
 
-// poolSite is the information from which a launcher is made.
+// poolSite holds the information that is needed to create a launcher.
 type poolSite struct {
-	// id names the pool at the cluster manager. It is a DNS label, the same after a restart, and
-	// different for each cluster. The workers' names begin with it.
+	// id is the pool's name in the cluster manager. It is a DNS label that stays the same after a restart, and
+	// differs between clusters. It is also the prefix of the workers' names.
 	id string
-	// folder is a private and lasting folder for the pool's token and logs.
+	// folder is a private, persistent folder for the pool's token and logs.
 	folder string
 	// conn is the pool's connection to the cluster.
 	conn   *connection
 	logger *slog.Logger
 }
 
-// openLauncher makes a pool's launcher. If that is an io.Closer, it is closed after the workers have drained.
+// openLauncher creates a pool's launcher. If the launcher is an io.Closer, it is closed after the workers have
+// drained.
 type openLauncher func(poolSite) (pool.Launcher, pool.TokenPlace, error)
 
 // up runs a pool until a signal arrives. Without --server, it also runs a coordinator.
@@ -92,14 +93,14 @@ func (a *app) up(ctx context.Context, o *upOptions, open openLauncher) error {
 // upCluster is the cluster that a pool serves.
 type upCluster struct {
 	conn     *connection
-	user     string       // the name in the certificate of conn
+	user     string       // the name in conn's certificate
 	owner    string       // the user who started the cluster with `up`; empty for any other cluster
-	renew    func() error // renews the certificate of conn if that is due
+	renew    func() error // renews conn's certificate if it is due for renewal
 	greeting string       // printed when the pool starts
-	metrics  string       // the address of its coordinator's metrics, if `up` serves them
+	metrics  string       // the coordinator's metrics address, if `up` serves metrics
 }
 
-// withExistingCluster connects to the cluster of --server, and checks that it can take the pool.
+// withExistingCluster connects to the cluster at --server, and checks that the pool can join it.
 func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(context.Context, upCluster) error) error {
 	given := *o.client
 	return a.withConnection(ctx, o.client, func(conn *connection) error {
@@ -129,7 +130,7 @@ func (a *app) withExistingCluster(ctx context.Context, o *upOptions, run func(co
 	})
 }
 
-// runPool runs the pool until ctx ends, and then ends its workers.
+// runPool runs the pool until ctx ends, and then stops its workers.
 func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openLauncher, logger *slog.Logger) error {
 	authority, err := os.ReadFile(c.conn.tls.CA)
 	if err != nil {

@@ -29,7 +29,7 @@ pipe them into kubectl delete -f -.`
 const upKubernetesExample = `  millrace up kubernetes --image IMAGE --max 50 --data-root s3://lake \
     --env-from lake-keys | kubectl apply -f -`
 
-// podsOwnFlags are the flags of `up` that the pool's pod decides by itself.
+// podsOwnFlags are the flags of `up` that the pool's pod sets for itself.
 var podsOwnFlags = []string{"listen", "metrics", "pki", "tls-cert", "tls-key", "tls-ca"}
 
 func (a *app) upKubernetesCommand() *cobra.Command {
@@ -61,14 +61,14 @@ func (a *app) upKubernetesCommand() *cobra.Command {
 	return cmd
 }
 
-// upInPod runs the pool in the pod of the manifests with this name.
+// upInPod runs the pool inside its Kubernetes pod. The argument name is the name that the manifests use.
 func (a *app) upInPod(ctx context.Context, o *upOptions, name string) error {
 	launcher, err := kubernetes.NewLauncher(name)
 	if err != nil {
 		return usage("%w", err)
 	}
 	if o.joins() {
-		// At a later start the token has expired, and the login on the volume serves.
+		// After a restart, the token may have expired. Ignore the error if the volume has a saved login.
 		if err := a.login(ctx, o.client, kubernetes.TokenFile); err != nil && loginTime().IsZero() {
 			return fmt.Errorf("log in with the Secret %s-login: %w", name, err)
 		}
@@ -123,7 +123,8 @@ func checkManifests(o *upOptions, m kubernetes.Manifests) error {
 	return nil
 }
 
-// The forms of the amounts in --resources. Memory needs a unit, and "512m" would be half a byte.
+// These patterns match the amounts in --resources. Memory needs an upper-case unit, because Kubernetes would read
+// "512m" as half a byte.
 var (
 	cpuAmount    = regexp.MustCompile(`^(\d{1,4}(\.\d{1,3})?|\d{1,7}m)$`)
 	sizeAmount   = regexp.MustCompile(`^\d{1,9}(\.\d{1,3})?[MGT]i?$`)
@@ -146,7 +147,7 @@ func checkResource(name, amount string) error {
 	return nil
 }
 
-// wholeCores rounds up an amount that matches cpuAmount.
+// wholeCores rounds a CPU amount up to whole cores. The amount must match cpuAmount.
 func wholeCores(amount string) int {
 	cores, _ := strconv.ParseFloat(strings.Replace(amount, "m", "e-3", 1), 64)
 	return int(math.Ceil(cores))

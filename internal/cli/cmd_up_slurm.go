@@ -51,7 +51,8 @@ The nodes must see this program and your home folder, and reach this machine.`,
 	return cmd
 }
 
-// slurmFlagError explains a wrong flag of `up slurm`, which is often one of sbatch, dask-jobqueue or HyperQueue.
+// slurmFlagError explains an invalid flag of `up slurm`. Users often type a flag of sbatch, dask-jobqueue or
+// HyperQueue.
 func slurmFlagError(cmd *cobra.Command, err error) error {
 	advice := suggestFlag(cmd, err)
 	if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
@@ -60,7 +61,7 @@ func slurmFlagError(cmd *cobra.Command, err error) error {
 			advice = ": leave it out; sbatch checks the options at the start, and without --min no worker starts before a job needs it"
 		case "worker-start-cmd", "job-script-prologue":
 			advice = ": run such commands before millrace up, and pass their variables and folders with --allow-env and --allow-read"
-		case "time", "mem", "memory", "gpus", "cores": // our flags with similar names ask Slurm for nothing
+		case "time", "mem", "memory", "gpus", "cores": // don't suggest our similar flags: they request nothing from Slurm
 			advice = sbatchExample
 		default:
 			advice += sbatchExample

@@ -44,7 +44,7 @@ Keys and jump hosts come from ~/.ssh/config.`,
 	return cmd
 }
 
-// openSSHLauncher returns a launcher with at least one host that works.
+// openSSHLauncher returns a launcher for the hosts. It fails unless at least one host works.
 func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOptions, site poolSite) (*ssh.Launcher, error) {
 	report := func(s ssh.Status) { fmt.Fprintln(a.stderr, time.Now().Format(time.TimeOnly), s) }
 	launcher, err := ssh.NewLauncher(ssh.Config{Hosts: hosts, DataRoots: o.worker.DataRoots, Report: report, Logger: site.logger}, site.conn.dialLeader)

@@ -30,7 +30,7 @@ func (w *world) upLocal(args ...string) *process {
 	return w.serve(append([]string{"up", "script", launcher, "--max=1", "--idle-exit=5m", "--drain-within=5m"}, args...)...)
 }
 
-// asGuest returns a world with a state folder of its own, which is logged in to w's cluster.
+// asGuest returns a world that has its own state folder, and is logged in to w's cluster.
 func (w *world) asGuest(name, role string) *world {
 	w.Helper()
 	guest := *w
@@ -132,7 +132,8 @@ func TestUpContinuesJobsOnAnotherPort(t *testing.T) {
 	if first.facts["id"] != second.facts["id"] {
 		t.Errorf("the pool was %v, and is %v", first.facts, second.facts)
 	}
-	w.want(w.asGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--function=upper", "a"), 1, "", "--only-for") // its root holds the keys
+	// A guest's job is refused, because the pool's data root holds the keys.
+	w.want(w.asGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--function=upper", "a"), 1, "", "--only-for")
 }
 
 func TestUpKeepsTheSavedLogin(t *testing.T) {

@@ -49,8 +49,8 @@ copied from the page shows the same, but grants no action.`,
 	})
 }
 
-// serveWeb serves the web page about jobs and workers until ctx is cancelled. The link leads to the job
-// with the ID, which may be empty.
+// serveWeb serves the web page about jobs and workers until ctx is cancelled. If id is not empty, the printed link
+// leads to that job.
 func (a *app) serveWeb(ctx context.Context, conn *connection, listen, id string) error {
 	at, err := net.Listen("tcp", listen)
 	if err != nil {
@@ -83,7 +83,7 @@ func (a *app) webServer(source web.Source, at net.Listener) (_ *http.Server, lin
 	}, fmt.Sprintf("http://%s%s", at.Addr(), site.Entrance())
 }
 
-// printFact prints a value, which has a name with --json.
+// printFact prints a value on its own line. With --json, it prints an object that maps the name to the value.
 func (a *app) printFact(name, value string) error {
 	if a.json {
 		return a.printJSONLine(map[string]string{name: value})

@@ -67,8 +67,8 @@ A second table lists the pools of millrace up, and why their workers wait.`,
 	})
 }
 
-// printPools prints a table of the pools, if there are any. Their reasons follow it, because the table would
-// shorten them.
+// printPools prints a table of the pools, if there are any. The reasons why a pool waits or avoids a host are
+// printed below the table, which would truncate them.
 func (a *app) printPools(pools []*pb.Pool) error {
 	if len(pools) == 0 {
 		return nil

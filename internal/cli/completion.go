@@ -114,7 +114,8 @@ func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Complet
 // The given filter selects the jobs; a nil filter selects all jobs.
 func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
 	return func(ctx context.Context, p *places) (ids []cobra.Completion, err error) {
-		jobs, _, _ := p.list(ctx, &pb.ListJobsRequest{Limit: maxListed, AllowStale: true}) // one place is enough
+		// Ignore errors: either the local jobs or the cluster's jobs are enough.
+		jobs, _, _ := p.list(ctx, &pb.ListJobsRequest{Limit: maxListed, AllowStale: true})
 		for _, job := range jobs {
 			if filter == nil || filter(job) {
 				ids = append(ids, described(prefix+job.GetId(), view.JobState(job)+" "+job.GetName()))
@@ -124,7 +125,7 @@ func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
 	}
 }
 
-// ofCluster returns a nameSource that needs a cluster.
+// ofCluster returns a nameSource that asks the cluster for its candidates.
 func ofCluster(ask func(context.Context, *connection) ([]cobra.Completion, error)) nameSource {
 	return func(ctx context.Context, p *places) ([]cobra.Completion, error) {
 		conn, err := p.cluster(ctx)

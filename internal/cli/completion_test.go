@@ -27,7 +27,7 @@ func TestJobsAndWorkersComplete(t *testing.T) {
 	longtest.Skip(t)
 	c := newWorld(t, books).cluster()
 	c.worker("w1", "--label", "rack=7")
-	c.worker("w`reboot`") // bash would run it
+	c.worker("w`reboot`") // bash would run this name as a command
 	done := c.submit("--name", "count", "--command", "wc", "books/a.txt")
 	c.want(c.ask("get", "--watch", "-q", done), 0, "")
 	live := c.submit("--name", "new\u202e", "--function", "missing", "books/a.txt")
@@ -82,10 +82,10 @@ func TestCompletionIsSilentAfterAnError(t *testing.T) {
 	defer hung.Close()
 	for _, flag := range []string{"--server=127.0.0.1:1", "--server=" + hung.Addr().String(), "--config=missing.yaml"} {
 		got := w.run("", cobra.ShellCompRequestCmd, "get", flag, "")
-		if got.status != 0 || got.stdout != ":36\n" || lineCount(got.stderr) != 1 { // cobra prints its directive on both
+		if got.status != 0 || got.stdout != ":36\n" || lineCount(got.stderr) != 1 { // cobra prints its directive on both stdout and stderr
 			t.Errorf("%s: %+v", flag, got)
 		}
 	}
-	w.want(w.run("", cobra.ShellCompRequestCmd, "get", "id", ""), 0, ":4\n")    // nothing more
-	w.want(w.run("", cobra.ShellCompRequestCmd, "update", "id", ""), 0, ":0\n") // files
+	w.want(w.run("", cobra.ShellCompRequestCmd, "get", "id", ""), 0, ":4\n")    // directive 4: offer nothing more
+	w.want(w.run("", cobra.ShellCompRequestCmd, "update", "id", ""), 0, ":0\n") // directive 0: offer files
 }

@@ -66,13 +66,14 @@ type connection struct {
 	server  string
 	tls     identity.Files
 	options []api.DialOption // for further connections to these coordinators
-	owner   *ownerCheck      // nil if any user's server will do
+	owner   *ownerCheck      // nil if the server may belong to any user
 
-	record *record.Record // from places.find, for the job in question
+	record *record.Record // the record of the command's job, from places.find
 	store  string         // the --store that has the record
 }
 
-// ownerCheck remembers that a server belongs to another user. gRPC keeps only the text of that error.
+// ownerCheck remembers that a server was rejected because it belongs to another user. It is needed because gRPC
+// keeps only the text of that error.
 type ownerCheck struct {
 	credentials.TransportCredentials
 	foreign atomic.Bool
@@ -113,7 +114,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	}
 	var options []api.DialOption
 	var owner *ownerCheck
-	if o.server == "" && !o.tls.Set() { // any user can listen on the default address
+	if o.server == "" && !o.tls.Set() { // check the server's owner: any user can listen on the default address
 		owner = &ownerCheck{TransportCredentials: identity.SameUser()}
 		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(owner)))
 	}

@@ -101,7 +101,7 @@ func fillStore(w *world, store string) []storedKind {
 	}
 }
 
-// wantKnownKinds fails the test if an object is of none of the kinds.
+// wantKnownKinds fails the test if the store has an object that matches none of the kinds.
 func (w *world) wantKnownKinds(store string, kinds []storedKind) {
 	err := fs.WalkDir(os.DirFS(store), ".", func(name string, entry fs.DirEntry, err error) error {
 		matches := func(k storedKind) bool { // a run's folder is a store of its own
@@ -126,8 +126,8 @@ func (w *world) copyStore(store string) string {
 	return copied
 }
 
-// One changed byte gives the right answer or an error that names its object, and store check names
-// the object too.
+// After one byte is changed, a command gives either the right answer or an error that names the damaged object.
+// The command `store check` names the object too.
 func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 	if !longtest.Full() {
 		t.Skip("SKIPPED: it starts dozens of clusters; make long runs it")

@@ -72,7 +72,7 @@ func decodeFile(t *testing.T, path string, decode func([]byte, any) error, into 
 	}
 }
 
-// The parts of a PromQL query. Without its other words, every name in a query is a selector.
+// These match the parts of a PromQL query. Once otherWords are removed, every remaining name is a selector.
 var (
 	otherWords   = regexp.MustCompile(`\b(sum |max )?(by|without) \([^)]*\)|\w+\(|\b(and|or|unless)\b|\[\w+\]|offset \w+`)
 	selector     = regexp.MustCompile(`\b([a-zA-Z_]\w*)(\{[^}]*\})?`)

@@ -24,7 +24,8 @@ func TestDocsListEverySetting(t *testing.T) {
 	generated(t, settingsPage, settingsBegin, settingsTable(t), settingsEnd)
 }
 
-// generated checks that a page has part between the markers begin and end. With -update, it writes part there.
+// generated checks that a page has the text part between the markers begin and end. With -update, it writes that
+// text there.
 func generated(t *testing.T, path, begin, part, end string) {
 	t.Helper()
 	text := page(t, path)
@@ -80,7 +81,7 @@ func addSetting(rows []settingRow, cmd *cobra.Command, flag *pflag.Flag, everywh
 	case everywhere:
 		of = "all"
 	case flag.Name == "server" && cmd.Parent().Name() == upName:
-		return rows // only the flag counts there
+		return rows // `up` takes --server only as a flag, not as a setting
 	case flag.Name == "server", keys && of != coordinatorName && of != workerName:
 		of = "clients"
 	case cmd.Parent().Name() == upName && slices.Contains(slices.Concat(upPoolFlags, upWorkerFlags, upCoordinatorFlags), flag.Name):

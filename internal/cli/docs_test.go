@@ -265,7 +265,7 @@ func reference(t *testing.T) string {
 // fieldTables writes one table for each message of the schema.
 type fieldTables struct {
 	defs   map[string]*part
-	titles map[string]string // of the tables so far, by message
+	titles map[string]string // the titles of the tables so far, by message
 }
 
 // table returns the table of a message, followed by the tables of its nested messages.

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// makeDryRun changes a job so that it prints the commands of its first program. The job then runs none of
-// them, and leaves the outputs and the saved progress of real runs alone.
+// makeDryRun changes a job so that it prints the commands of its first program instead of running them. The job
+// doesn't touch the outputs or the saved progress of real runs.
 func makeDryRun(job *newJob, o *runOptions) error {
 	spec := job.Spec
 	hasCommands := func(s *pb.Stage) bool { return jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch }
@@ -30,7 +30,9 @@ func makeDryRun(job *newJob, o *runOptions) error {
 	}
 	if o.DryRunOf = proto.CloneOf(spec); spec.GetIncremental() {
 		if to := spec.GetSink(); !jobspec.GoesToClient(to) && to.GetWebhook() == nil {
-			spec.Bookmark = "dry-run" // a printed result needs a name, but the planner opens the real job's bookmark
+			// An incremental job that prints its result must name a bookmark. This name is unused: the planner
+			// opens the real job's bookmark.
+			spec.Bookmark = "dry-run"
 		}
 	} else {
 		o.Store = ""
@@ -42,14 +44,14 @@ func makeDryRun(job *newJob, o *runOptions) error {
 	})
 	spec.Sink, spec.Limits, spec.Delay = nil, nil, nil
 	if spec.Batch != nil {
-		spec.Batch.Partitions = 0 // they belong to the output
+		spec.Batch.Partitions = 0 // partitions belong to the output, which was just removed
 	}
 	job.report = reportOptions{quiet: true, explain: job.report.explain, web: job.report.web}
 	o.Key, o.IfChanged, o.Keep = "", "", 0
 	return nil
 }
 
-// dryRunHere is `submit --dry-run`. It needs no cluster, and sees the files of this machine.
+// dryRunHere implements `submit --dry-run`. It needs no cluster, and reads the files of this machine.
 func (a *app) dryRunHere(ctx context.Context, job *newJob) error {
 	if job.Spec.GetIncremental() {
 		return usage("--dry-run runs on this machine, and can't read a cluster's bookmark: use --explain to see the new input")
@@ -61,7 +63,7 @@ func (a *app) dryRunHere(ctx context.Context, job *newJob) error {
 	return a.run(ctx, job, o)
 }
 
-// printResults makes a stream, or a job with a webhook, print what it would write.
+// printResults makes a stream, or a job with a webhook, print its results instead of writing or sending them.
 func printResults(job *newJob, o *runOptions) {
 	spec := job.Spec
 	if spec.GetSink().GetWebhook() == nil {
@@ -74,5 +76,5 @@ func printResults(job *newJob, o *runOptions) {
 	job.report.deadLetters = "" // the file belongs to the real job
 }
 
-// shellQuoted returns a text as one word of a shell command.
+// shellQuoted quotes a string so that a shell reads it as one word.
 func shellQuoted(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }

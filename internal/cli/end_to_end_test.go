@@ -2,7 +2,7 @@ package cli
 
 import "testing"
 
-// TestEndToEnd is the quick tests' run of the whole program, in real processes.
+// TestEndToEnd runs the whole program in real processes. It is the only such test among the quick tests.
 func TestEndToEnd(t *testing.T) {
 	t.Run("a program and a function", func(t *testing.T) {
 		w := makeWorld(t, books)

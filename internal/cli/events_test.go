@@ -24,7 +24,7 @@ import (
 // eventList is the content of an --events file.
 type eventList []*pb.Event
 
-// parseEvents decodes events, and checks that the last one, and no other, is the end.
+// parseEvents decodes events, and checks that the last event is the only end event.
 func (w *world) parseEvents(text string) (events eventList) {
 	w.Helper()
 	for line := range strings.Lines(text) {

@@ -21,7 +21,8 @@ var threeItems = texts{
 	"p.sh": `x=${1:-$(head -1)}; echo $x >>ran; echo $x; [ $x != b -o -e fixed ] || exit 3`,
 }
 
-// waysToGetAnItem are arguments that run p.sh for a, b and c. More steps and flags take the place of %s.
+// waysToGetAnItem are different arguments that all run p.sh for a, b and c. A test replaces %s with further steps
+// and flags.
 var waysToGetAnItem = map[string]string{
 	"standard input":      "--command 'sh p.sh' %s a b c",
 	"path":                "--command 'sh p.sh {}' %s a b c",

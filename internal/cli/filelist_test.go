@@ -36,8 +36,8 @@ func TestManyFilesInOneProcess(t *testing.T) {
 	}
 }
 
-// A dead letter of a listed file is replayed and retried by the next coordinator. A file that was
-// added since is left out, and a changed one fails the retry.
+// A dead letter from a file in a file list is replayed and retried by the next coordinator. A file that was added
+// in the meantime is left out, and a changed file fails the retry.
 func TestManyFilesAreRetried(t *testing.T) {
 	longtest.Skip(t)
 	ports, err := storetest.FreePorts(2)
@@ -68,7 +68,8 @@ func TestManyFilesAreRetried(t *testing.T) {
 	c.want(c.ask("retry", other), 1, "", "the input has changed")
 }
 
-// A bad record fails the job first, so that a new worker can continue it after the damage.
+// The test first fails the job with a bad record, so that a new worker can continue the job after the file list is
+// damaged.
 func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	longtest.Skip(t)
 	c := manyFilesWorld(t).cluster("--store", "store")

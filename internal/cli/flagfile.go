@@ -92,7 +92,7 @@ func openForWriting(path string) (*flagFile, error) {
 	}
 	flags := os.O_WRONLY | os.O_CREATE
 	if link, err := os.Lstat(path); created && (err != nil || private.CheckOwner(path, link) != nil) {
-		flags |= os.O_EXCL // another user may take the name first
+		flags |= os.O_EXCL // fail if another user has created the file in the meantime
 	}
 	file, err := os.OpenFile(path, flags, 0o600)
 	if err != nil {
@@ -211,11 +211,12 @@ func readsObject(ctx context.Context, spec *pb.JobSpec, url string) bool {
 	if err != nil || location.Of(url).IsWeb() {
 		return false
 	}
-	_, err = b.Stat(ctx, key) // a new object needs no listing of the input
+	_, err = b.Stat(ctx, key) // if the object doesn't exist, there is no need to list the input
 	return err == nil && readsAny(ctx, spec, location.Of(url).Bucket, func(path string) bool { return path == url })
 }
 
-// readsAny reports whether a job's source or tables have a matching file in a bucket. The bucket "" is this machine.
+// readsAny reports whether a job's source or tables include a matching file in the given bucket. An empty bucket
+// name selects local files.
 func readsAny(ctx context.Context, spec *pb.JobSpec, bucket string, matches func(path string) bool) bool {
 	includes := func(s *pb.Source) bool {
 		return slices.ContainsFunc(s.GetFiles(), func(pattern string) bool {

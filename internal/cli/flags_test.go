@@ -100,7 +100,7 @@ func TestNumbersForPeople(t *testing.T) {
 	}
 }
 
-// A time that can't be is refused, not taken for the default.
+// An impossible duration, such as a negative one, is refused instead of being treated as the default.
 func TestTimesBelowNothing(t *testing.T) {
 	w := newWorld(t, books)
 	for _, args := range [][]string{

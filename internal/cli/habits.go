@@ -16,16 +16,17 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// This file answers an unknown command or flag with the one that the user probably means.
+// This file suggests the command or flag that the user probably meant when they typed an unknown one.
 
-// habit is the answer to some flags that a command lacks.
+// habit holds the advice for a group of flags that users type but that a command doesn't have.
 type habit struct {
 	typed  string // the flags' names, separated by spaces
-	ours   string // the habit applies to the commands that have this flag
-	advice string // empty if that flag is the equivalent
+	ours   string // our own flag; the habit applies only to commands that have it
+	advice string // empty if our flag is a direct equivalent
 }
 
-// flagHabits lists the flags that users know from other tools, other commands or job files. The first row that applies counts.
+// flagHabits lists the flags that users know from other tools, other commands or job files. The first matching row
+// is used.
 var flagHabits = []habit{
 	{"S sshlogin hosts", "ssh", ""},
 	{"sshloginfile slf hostfile", "ssh", `use --ssh "$(cat FILE)"`},
@@ -71,7 +72,7 @@ var flagHabits = []habit{
 	{"recursive", "format", "leave it out; a folder is read with its subfolders"},
 }
 
-// withFlagNote gives the error for an unknown flag a note, whose value "flag" is the flag's name.
+// withFlagNote attaches a note to the error for an unknown flag. The note's value "flag" holds the flag's name.
 func withFlagNote(err error) error {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
@@ -114,7 +115,7 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 // howToQuery is advice for a user who calls millrace like DuckDB's command line.
 const howToQuery = "a query needs a command: millrace run QUERY, or millrace run FILE.sql"
 
-// otherSpellings maps words that users type as a command to the command line that does it.
+// otherSpellings maps a word that users mistakenly type as a command to the correct command line.
 var otherSpellings = map[string]string{
 	"watch": "get --watch", "explain": "get --explain", "schema": "check --schema", "man": "help --man",
 	"cordon": "workers cordon", "uncordon": "workers uncordon", "drain": "workers drain",

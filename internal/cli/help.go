@@ -34,7 +34,8 @@ var runGroups = []flagGroup{
 	{"Inspect the job", []string{"explain", "dry-run", "web", "quiet", "help"}},
 }
 
-// allRunGroups returns the sections of `run --help` and of all help topics. They have each flag of `run` once.
+// allRunGroups returns the sections of `run --help` and of all help topics. Together, they list each flag of `run`
+// exactly once.
 func allRunGroups() []flagGroup {
 	groups := slices.Clone(runGroups)
 	for _, topic := range helpTopics {
@@ -58,7 +59,8 @@ func groupFlags(cmd *cobra.Command, groups []flagGroup, end ...string) {
 	})
 }
 
-// flagSections returns the help for those flags of the groups that cmd has. Each section follows an empty line.
+// flagSections returns one help section for each group, with only the flags that cmd has. An empty line precedes
+// each section.
 func flagSections(cmd *cobra.Command, groups []flagGroup) string {
 	var b strings.Builder
 	for _, group := range groups {

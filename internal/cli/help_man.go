@@ -14,7 +14,7 @@ import (
 // job and those for connecting to a cluster appear only once.
 func manPage(root *cobra.Command) string {
 	m := &manual{}
-	run, _, _ := root.Find([]string{runName}) // both exist
+	run, _, _ := root.Find([]string{runName}) // can't fail: both commands exist
 	submit, _, _ := root.Find([]string{submitName})
 	fmt.Fprintf(m, ".TH MILLRACE 1 \"\" \"Millrace %s\"\n.nh\n.ad l\n.SH NAME\nmillrace \\- %s\n", Version, roff(root.Short))
 	m.WriteString(".SH SYNOPSIS\n.B millrace\n.I COMMAND\n[flags]\n.SH DESCRIPTION\n")
@@ -96,7 +96,8 @@ func (m *manual) text(text string) {
 	}
 }
 
-// roff escapes a text for a man page. Dashes and quotes stay as they are typed, so that commands can be copied.
+// roff escapes text for a man page. It keeps dashes and quotes from being typeset, so that users can copy
+// commands.
 func roff(text string) string {
 	escapes := strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, `"`, `\(dq`, "`", `\(ga`, "^", `\(ha`, "~", `\(ti`, "…", "...", "\n", "\n\\&")
 	return `\&` + escapes.Replace(text)

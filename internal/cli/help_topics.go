@@ -6,7 +6,7 @@ type helpTopic struct {
 	groups            []flagGroup
 }
 
-// helpTopics are in the order in which people need them.
+// helpTopics lists the help topics, in the order in which users typically need them.
 var helpTopics = []helpTopic{
 	{"files", "buckets, encodings, compression and output folders", filesHelp, []flagGroup{
 		{"Read files", []string{"all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "hidden", "time-zone",

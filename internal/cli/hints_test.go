@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// wantHelp runs a job with a mistake that is not in its records, and checks the advice.
+// wantHelp runs a job whose mistake is in the job itself and not in its records, and checks the advice.
 func (w *world) wantHelp(help string, args ...string) {
 	w.Helper()
 	got := w.run("", append([]string{"run", "-q", "--retries", "0"}, args...)...)
@@ -20,7 +20,8 @@ func (w *world) wantHelp(help string, args ...string) {
 }
 
 func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
-	// Alone, because a script can't start while a child of a parallel test holds it open for writing.
+	// This test is not parallel, because a script can't be executed while a child process of another test holds it
+	// open for writing.
 	w := newSerialWorld(t, map[string]string{
 		"a.txt": "one\n", "private.sh": "#!/bin/sh\ncat\n",
 		"dos.sh": "#!/bin/sh\r\ncat\r\n", "env.sh": "#!/usr/bin/env sh\r\ncat\r\n", "lost.sh": "#!/no/such/shell\n",
@@ -81,7 +82,7 @@ func TestSkippedLinesAreReported(t *testing.T) {
 		`skipped a preamble of 1 line in each file, from "Sales of May" in a.csv`, "skipped lines that begin with # as comments")
 }
 
-// A value after the sample that could be misread is an error, which names the flag that helps.
+// A value that comes after the sample and could be misread causes an error. The error names the flag that helps.
 func TestAmbiguousValuesAfterTheSampleAreErrors(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

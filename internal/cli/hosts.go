@@ -22,7 +22,7 @@ import (
 // hostLabel tells `millrace worker` on a host that it works for `run --ssh`, and not for a cluster.
 const hostLabel = "millrace-run"
 
-// useHosts applies --ssh. The flags for resources then describe each host. A dry run needs no hosts.
+// useHosts applies --ssh. With --ssh, the resource flags apply to each host. A dry run uses no hosts.
 func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 	if err := holder.CheckPort(o.exchangePort); err != nil {
 		return usage("%w", err)
@@ -53,7 +53,8 @@ func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 	return nil
 }
 
-// runHost is runChild for a host of `run --ssh`. It never drains, because the other hosts repeat its batches.
+// runHost is like runChild, but for a host of `run --ssh`. A host never drains, because the other hosts rerun its
+// batches.
 func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) error {
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err == nil {
@@ -81,7 +82,7 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 		Name: c.Name, Host: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
 		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger, Exchange: holder.Network{Listen: c.ExchangeAddress()},
 	})
-	if ctx.Err() != nil { // an error makes the origin give up this worker's batches at once
+	if ctx.Err() != nil { // return an error, so that the origin reassigns this worker's batches at once
 		return failed(errors.New("its worker was stopped"))
 	}
 	return failed(err)

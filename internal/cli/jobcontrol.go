@@ -14,13 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 )
 
-// obeyTerminal makes Ctrl-Z and Ctrl-\ act on a local run as on any program, until the process exits.
+// obeyTerminal makes Ctrl-Z and Ctrl-\ suspend and quit a local run, as they do with any other program. It stays
+// in effect until the process exits.
 func obeyTerminal(bar *progressBar) {
 	signals := make(chan os.Signal, 1)
-	if session, _ := unix.Getsid(0); session != syscall.Getpgrp() { // otherwise no shell could continue the process
+	if session, _ := unix.Getsid(0); session != syscall.Getpgrp() { // allow suspending only if a shell can resume the process
 		signal.Notify(signals, syscall.SIGTSTP)
 	}
-	if os.Getenv("GOTRACEBACK") == "" && inForeground() { // Go would print all goroutines
+	if os.Getenv("GOTRACEBACK") == "" && inForeground() { // on SIGQUIT, Go would print all goroutines
 		signal.Notify(signals, syscall.SIGQUIT)
 	}
 	go func() {
@@ -36,7 +37,8 @@ func obeyTerminal(bar *progressBar) {
 	}()
 }
 
-// stopSelf stops the process until it is continued. Go can't give SIGTSTP its default action back.
+// stopSelf suspends the process until it is resumed. It is needed because Go can't restore the default action of
+// SIGTSTP.
 func stopSelf() {
 	continued := make(chan os.Signal, 1)
 	signal.Notify(continued, syscall.SIGCONT)
@@ -46,17 +48,19 @@ func stopSelf() {
 	}
 }
 
-// exit ends the process. After Ctrl-C it dies of SIGINT, because only then does a shell leave its loop or script.
+// exit ends the process. After Ctrl-C, the process kills itself with SIGINT, because a shell aborts its loop or
+// script only if the child dies of that signal.
 func exit(status int) {
 	if status == (interrupted{os.Interrupt}).status() && inForeground() {
 		signal.Reset(os.Interrupt)
 		_ = syscall.Kill(os.Getpid(), syscall.SIGINT)
-		time.Sleep(time.Second / 4) // another thread may get the signal
+		time.Sleep(time.Second / 4) // wait for the signal, which another thread may receive
 	}
 	os.Exit(status)
 }
 
-// inForeground reports whether one of the standard streams is a terminal whose keys signal this process.
+// inForeground reports whether this process is in the foreground of a terminal on one of its standard streams.
+// Keys such as Ctrl-C then signal this process.
 func inForeground() bool {
 	return slices.ContainsFunc([]int{syscall.Stdin, syscall.Stdout, syscall.Stderr}, func(fd int) bool {
 		group, err := unix.IoctlGetInt(fd, unix.TIOCGPGRP)
@@ -64,7 +68,7 @@ func inForeground() bool {
 	})
 }
 
-// inBackground reports whether a file is this process's terminal, and another job has the foreground.
+// inBackground reports whether a file is this process's terminal, and another shell job is in the foreground.
 func inBackground(terminal *os.File) bool {
 	group, err := unix.IoctlGetInt(int(terminal.Fd()), unix.TIOCGPGRP)
 	return err == nil && group != syscall.Getpgrp()

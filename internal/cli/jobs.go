@@ -21,7 +21,7 @@ func (a *app) jobCommand(use, short, long, example string, action jobAction) *co
 	})
 }
 
-// apply applies an action to a job, wherever the job is.
+// apply applies an action to a job, which may be a local run or a cluster's job.
 func (p *places) apply(ctx context.Context, id string, action jobAction) error {
 	return p.withJob(ctx, id, func(conn *connection) error {
 		if err := action(ctx, conn, id); err != nil {

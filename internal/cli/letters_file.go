@@ -15,11 +15,12 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// comparedBytes is how much of the end of a --dead-letters file a job compares its letters with.
+// comparedBytes is the number of bytes at the end of a --dead-letters file that a job searches for duplicates of
+// its dead letters.
 const comparedBytes = 64 << 20
 
-// addsLetters reports whether the job continues earlier runs, whose letters stay in the --dead-letters file.
-// A run that starts over reads all input again, so it replaces the letters as it does the output.
+// addsLetters reports whether the job appends to the --dead-letters file, because it continues earlier runs. A run
+// that starts over reads all input again, so it replaces the file, just as it replaces the output.
 func (r *reporter) addsLetters() bool {
 	bookmark := r.latest.GetBookmark()
 	isIncremental := bookmark != nil || r.spec.GetIncremental()
@@ -42,8 +43,9 @@ func (r *reporter) writeLetter(letter *pb.DeadLetter) (err error) {
 	return view.WriteJSONLine(r.deadLetters, letter)
 }
 
-// continueLetters prepares a file for more letters, and counts its last ones by letterKey. A letter without an
-// offset is left out, because an equal one may be new.
+// continueLetters prepares a --dead-letters file for appending. It returns how often each letterKey occurs near
+// the end of the file. Letters without an offset are not counted, because an identical letter could come from a
+// different record.
 func continueLetters(f *flagFile) (map[uint64]int, error) {
 	f.stale = false
 	private.Protect(f.file)
@@ -72,7 +74,7 @@ func continueLetters(f *flagFile) (map[uint64]int, error) {
 	return letters, err
 }
 
-// letterKey identifies a letter's record by its place and its content.
+// letterKey returns a hash of the position and the content of a dead letter's record.
 func letterKey(letter *pb.DeadLetter) uint64 {
 	h := fnv.New64a()
 	fmt.Fprintf(h, "%q %d %s", letter.GetFile(), letter.GetOffset(), protocol.LetterRecord(letter))

@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	// recentBytes is how much of the programs' latest output counts as still visible.
+	// recentBytes is how much of the programs' latest output is assumed to be still on the screen.
 	recentBytes = 8 << 10
 	// repeatedLines is how many lines of that output the job's error repeats.
 	repeatedLines = 3
-	// slowEvery is the least time between two notes about slow batches.
+	// slowEvery is the minimum time between two notes about slow batches.
 	slowEvery = 30 * time.Second
 )
 
@@ -27,13 +27,13 @@ const (
 type liveText struct {
 	recent   []byte // the end of the programs' output
 	retried  bool   // the first error was shown
-	awaited  bool   // a run that waits for a child was named
+	awaited  bool   // showAwaitedChild has printed its note
 	slowAt   time.Time
 	slowSeen map[uint32]bool // by batch number
 }
 
-// showsProgramOutput reports whether to print the programs' standard error. On a cluster, `millrace logs`
-// does that.
+// showsProgramOutput reports whether to print the programs' standard error. For a cluster's job, the user reads it
+// with `millrace logs` instead.
 func (r *reporter) showsProgramOutput() bool { return r.conn == nil && r.showsLiveText() }
 
 func (r *reporter) showsLiveText() bool { return !r.options.quiet && !r.app.json }
@@ -51,7 +51,8 @@ func (r *reporter) showProgramOutput(text string) {
 	r.live.recent = r.live.recent[max(len(r.live.recent)-recentBytes, 0):]
 }
 
-// showAwaitedChild names the first run that waits for a child, because the job may hang there.
+// showAwaitedChild prints a note the first time that a program's run waits for a child process, because the job
+// may hang there.
 func (r *reporter) showAwaitedChild(stats *pb.JobStats) {
 	if p := cmp.Or(stats.GetPrograms()...); p.GetAwaitedChild() != "" && !r.live.awaited {
 		r.live.awaited = true
@@ -94,7 +95,8 @@ func (r *reporter) showTrouble(stats *pb.JobStats) {
 	l.slowSeen = seen
 }
 
-// withoutShown cuts a failure's detail to its last lines, if the user has just seen all of it.
+// withoutShown shortens a failure's detail to its last lines, if the user has just seen the whole detail in the
+// programs' output.
 func (l *liveText) withoutShown(f *pb.Failure) *pb.Failure {
 	lines, recent := strings.Split(strings.TrimSpace(f.GetDetail()), "\n"), string(l.recent)
 	if len(lines) <= repeatedLines {

@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// wantWhileRunning waits for texts from a run whose job ends only when the file "seen" exists.
+// wantWhileRunning starts a run, and waits until it prints the given texts. The run's job ends only when the file
+// "seen" exists.
 func (w *world) wantWhileRunning(args []string, texts ...string) {
 	cmd := w.command(args...)
 	pipe, _ := cmd.StdoutPipe()

@@ -54,7 +54,8 @@ func (a *app) processLogger() (_ *slog.Logger, flush func()) {
 	return logger, queue.Close
 }
 
-// A log file is renamed and compressed at logFileMegabytes. The oldest go when there are more than oldLogFiles.
+// A log file is rotated and compressed when it reaches logFileMegabytes. At most oldLogFiles rotated files are
+// kept.
 const logFileMegabytes, oldLogFiles = 64, 20
 
 // alsoLogTo returns a logger that also appends to a file. The file gets the audit lines, whatever --log says.

@@ -137,8 +137,10 @@ func TestNamedFilesOnACluster(t *testing.T) {
 	c.want(c.ask("submit", "--wait", "--upload", "--sql", defined+called), 0, "k,s\n2,a\n4,b\n")
 	c.want(c.ask("submit", "--wait", "--sql", defined+called), 1, "", "outside")
 	c.want(c.ask("submit", "--wait", "--sql", defined+"SELECT twice(21) AS n"), 0, "n\n42\n")
-	c.want(c.ask("submit", "--wait", "--sql", "SELECT twice(21)"), 1, "", "twice does not exist") // the worker has kept nothing
-	// The first name has a Kelvin sign. As for DuckDB, the second name is no table, but a file.
+	// The worker has not kept the macro of the previous job.
+	c.want(c.ask("submit", "--wait", "--sql", "SELECT twice(21)"), 1, "", "twice does not exist")
+	// The first name has a Kelvin sign instead of k. DuckDB treats the two names as different, so the second must
+	// count as a file and not as the table.
 	hidden := "SELECT 1 FROM input, \"" + outside + "/\u212a.csv\", (FROM VALUES (1) v(x), \"" + outside + "/k.csv\") WHERE missing"
 	c.want(c.ask("submit", "--wait", "--table", outside+"/\u212a.csv=customers.csv", "--sql", hidden, "customers.csv"), 1, "", "outside")
 	for _, query := range []string{joined, "FROM 'link/1.csv'", "FROM 'customers.csv', read_csv('" + outside + "/1.csv')"} {

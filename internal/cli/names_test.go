@@ -6,7 +6,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// The names that Millrace adds hide none of the user's, and all batches see one time.
+// The names that Millrace adds don't hide the user's names, and all batches see the same current time.
 func TestNamesAndClocks(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

@@ -21,7 +21,7 @@ func (w *world) change(script string) {
 	}
 }
 
-// Each step is a change of the input, and the rows that the next run prints.
+// Each step consists of a change to the input, and the rows that the next run prints.
 func TestNewRecordsAreReadOnce(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
@@ -57,7 +57,8 @@ func TestInputMayGrowWhileItIsRead(t *testing.T) {
 	w.want(w.run("", args...), 0, "aa\nbb\n")
 }
 
-// Each case runs a job, changes the input, and provokes a note. Each remedy then gives the output these sorted lines.
+// Each case runs a job, changes the input, and provokes a note. After each of the note's remedies, the output must
+// have the given lines, sorted.
 func TestNotesAboutNewFiles(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
@@ -171,7 +172,7 @@ func TestAMissingInputIsAnError(t *testing.T) {
 	}
 }
 
-// Each step is a change, the input of the next run, and the lines that it prints.
+// Each step consists of a change, the input of the next run, and the lines that the run prints.
 func TestOnlyRealRenamesAreRenames(t *testing.T) {
 	t.Parallel()
 	for name, steps := range map[string][][3]string{
@@ -191,7 +192,7 @@ func TestOnlyRealRenamesAreRenames(t *testing.T) {
 	}
 }
 
-// A first step replaces its output, which a second step sums up.
+// One job replaces its output, and a second job sums up that output.
 func TestASecondStepNoticesReplacedInput(t *testing.T) {
 	needSQL(t)
 	t.Parallel()

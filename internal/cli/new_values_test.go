@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// valueFiles has a program that prints its argument, unless the file "broken" has that.
+// valueFiles has a program that prints its argument, unless the file "broken" lists that argument.
 var valueFiles = map[string]string{"v.sh": `! grep -qxF -e "$1" "${0%/*}/broken" && echo "$1"`, "broken": ""}
 
 // wantRunsOf compares the lines of the folder out, in any order.

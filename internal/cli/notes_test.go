@@ -43,7 +43,7 @@ var noteFiles = map[string]string{
 type followed struct {
 	choice string // the value, if the remedy leaves it to the user
 	stdout string
-	files  int // in the folder out, if not 0
+	files  int // the number of files in the folder "out"; not checked if 0
 }
 
 func prints(outputs ...string) (list []followed) {
@@ -55,7 +55,8 @@ func prints(outputs ...string) (list []followed) {
 
 const perMinute = `--follow --format json --allow-bad "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) FROM input GROUP BY t" - --events=events`
 
-// noteCases provoke notes with the arguments of `millrace run`. Each has one outcome for each remedy.
+// noteCases are arguments of `millrace run` that provoke notes. Each case has one outcome for each of the note's
+// remedies.
 var noteCases = []struct {
 	kind     *note.Kind
 	args     string
@@ -136,7 +137,7 @@ var noteCases = []struct {
 	{note.WantsLines, "'SELECT max(line) a FROM input' a.csv", prints("a\n\"k,v\"\n")},
 }
 
-// noteSetups prepare what noteFiles can't hold.
+// noteSetups prepare the inputs that can't be given as text in noteFiles.
 var noteSetups = map[*note.Kind]func(*world){
 	note.DroppedNanoseconds: func(w *world) {
 		w.write("late.csv", lateCSV("2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"))
@@ -178,7 +179,7 @@ func (w *world) notesIn(name string) []*pb.Note {
 	return notes
 }
 
-// provoke runs a command that must give notes of some kinds, and returns the first of these.
+// provoke runs a command that must give notes of the given kinds, and returns the first of those notes.
 func (w *world) provoke(args []string, kinds ...*note.Kind) *pb.Note {
 	w.Helper()
 	got := w.run("", append(args, "--events=events")...)
@@ -266,7 +267,7 @@ func TestNotesOfStreams(t *testing.T) {
 
 	lateWith := func(flags ...string) *pb.Note {
 		cmd := w.command(append(w.words("run "+perMinute), flags...)...)
-		in, _ := cmd.StdinPipe() // it fails only after Start
+		in, _ := cmd.StdinPipe() // StdinPipe can fail only after Start
 		w.afterFirstResult(cmd, func() { fmt.Fprintln(in, noteFiles["t.json"]+`{"ts":"2020-01-01 00:05:00"}`) }, func() {
 			fmt.Fprint(in, noteFiles["t.json"])
 			in.Close()

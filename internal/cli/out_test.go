@@ -98,7 +98,7 @@ func TestSkipExistingRunsWhatIsMissing(t *testing.T) {
 	for name, input := range map[string][]string{"files": {"in"}, "values": {":::", "in/a", "in/b", "in/c"}} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, map[string]string{"in/a": "1", "in/b": "2", "in/c": "3", "out/a": "old"})
-			run := func(flag string) outcome { // c needs the output of b, and so shows that it is in place at once
+			run := func(flag string) outcome { // c needs the output of b, which proves that outputs appear at once
 				return w.runNamed("printf {name} >>calls; [ {name} != c ] || cat out/b mended && cp {} {out}", "out", "{name}",
 					append([]string{"--skip-existing", flag}, input...)...)
 			}
@@ -197,7 +197,7 @@ func TestOutIsTheNextFunctionsInput(t *testing.T) {
 	w.want(w.runProgram("cp {} {out}.wav", "--python", "f.py:read", "--output-format", "lines", "in"), 0, "aa\nbb\n")
 }
 
-// The first row succeeds only once the second has run in the only slot.
+// The first row succeeds only after the second row has run, and there is only one slot.
 func TestANamedRunWaitsForItsRetryWithoutASlot(t *testing.T) {
 	w := newWorld(t, library)
 	w.want(w.runNamed("touch {sample}; cp s2 {out}", "out", "{sample}", "--each-line", "-j1", "--retries", "3", "sheet.csv"), 0, "")

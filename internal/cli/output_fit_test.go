@@ -11,14 +11,15 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// fitCase adds to the folder o, which holds files, or which DuckDB or an earlier run has written.
+// fitCase is a job that adds to the folder "o". The folder's existing content comes from files, from DuckDB, or
+// from an earlier run.
 type fitCase struct {
 	files   map[string]string
-	duckDB  string // a statement
-	earlier string // arguments of run
-	adds    string // arguments of run, without the output
+	duckDB  string // a statement that writes the existing content
+	earlier string // the arguments of an earlier run that writes it
+	adds    string // the arguments of the tested run, without the output
 	stdin   string
-	says    string // on standard error
+	says    string // the expected text on standard error
 	reads   string // a query of DuckDB, in which O is the folder; empty if the job is refused
 	rows    string
 }
@@ -142,7 +143,7 @@ func (c fitCase) prepare(w *world) {
 	}
 }
 
-// check runs the job. Fetch returns a local folder with the output.
+// check runs the job. The function fetch returns a local folder with the output.
 func (c fitCase) check(w *world, output string, fetch func() string) {
 	got := w.run(c.stdin, append(w.words("run "+c.adds), "-o", output)...)
 	if c.reads == "" {

@@ -14,21 +14,21 @@ import (
 	"github.com/millrace/millrace/internal/record"
 )
 
-// places finds jobs in the records of this machine, and on a cluster. Both answer through the same
+// places finds jobs in two places: the records of this machine, and a cluster. Both are served by the same gRPC
 // service, so a command needs only a connection.
 type places struct {
 	app         *app
 	client      *clientOptions
-	namedServer bool   // --server is on the command line, so local runs don't count
-	store       string // from --store; the cluster then doesn't count
+	namedServer bool   // --server is on the command line, so local runs are ignored
+	store       string // from --store; if set, the cluster is ignored
 
 	records *record.Store // nil if there are none
 	conn    *connection   // nil until the cluster is needed
 
-	unknownID string // an argument that no record has, such as a job's name or key
+	unknownID string // an argument that matches no record, such as a job's name or key
 }
 
-// inPlaces makes cmd a command for jobs in either place, and returns cmd.
+// inPlaces makes cmd a command that works on both local runs and a cluster's jobs, and returns cmd.
 func (a *app) inPlaces(cmd *cobra.Command, do func(ctx context.Context, p *places, args []string) error) *cobra.Command {
 	cmd.Flags().String("store", "", "look in this `folder` or bucket URL, which millrace run --store has used")
 	addClientFlags(cmd)
@@ -54,7 +54,7 @@ func (a *app) onJob(cmd *cobra.Command, do func(ctx context.Context, conn *conne
 	})
 }
 
-// openPlaces applies cmd's flags. A command without the flag --store has only the cluster.
+// openPlaces opens the places that cmd's flags select. A command that has no --store flag uses only the cluster.
 func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, error) {
 	p := &places{app: a, client: clientOptionsOf(cmd), namedServer: cmd.Flags().Changed("server")}
 	if cmd.Flag("store") == nil {
@@ -148,7 +148,8 @@ func (p *places) withJob(ctx context.Context, id string, do func(*connection) er
 	return do(&connection{Client: client, record: found, store: location.Redacted(p.store)})
 }
 
-// marked adds what only this machine knows to a job. The record may be nil.
+// marked adds the information that only this machine has to a job: whether it is a local run, and its key. The
+// record may be nil.
 func marked(job *pb.Job, found *record.Record) *pb.Job {
 	if job.Local = isRun(found); found != nil {
 		job.Key = found.GetKey()

@@ -2,7 +2,7 @@ package cli
 
 import "testing"
 
-// simulations print one result in three ways, and nothing for the value 3.
+// simulations are programs that print the same result in three ways, and print nothing for the value 3.
 var simulations = map[string]string{
 	"json.sh":   `[ $1 = 3 ] || printf '{\n  "id": "007",\n  "score": %s.50\n}\n' $1`,
 	"csv.sh":    `echo id,score; [ $1 = 3 ] || echo 007,$1.50`,

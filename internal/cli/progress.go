@@ -50,7 +50,7 @@ type progressBar struct {
 	timer  *time.Timer   // makes the bar appear after barDelay; nil before the first update
 	bars   *mpb.Progress // nil unless the bar is visible
 	bar    *mpb.Bar
-	hidden int // calls of hide without their unhide
+	hidden int // the number of hide calls that unhide has not yet undone
 }
 
 // barStatus is the content of the progress bar. It is immutable.
@@ -139,7 +139,8 @@ func (p *progressBar) advance() {
 	}
 }
 
-// programRows returns the rows below the bar. Each shows a running program's latest line, or takes no room.
+// programRows returns the rows below the bar. Each row shows the latest line of one running program. Unused rows
+// take no space.
 func (p *progressBar) programRows() (rows []mpb.BarFiller) {
 	_, height, _ := term.GetSize(int(p.to.Fd()))
 	for i := range min(protocol.MaxPrograms, height*2/3) {
@@ -185,11 +186,12 @@ func (p *progressBar) unhide() {
 	}
 }
 
-// pipedBytes is how much of a result in a pipe may be on its way to the terminal, as with `| grep`. A longer
-// one more likely goes to a file, and must not keep the bar away.
+// pipedBytes is the number of bytes for which the bar hides when a result goes into a pipe. A short result may end
+// up on the terminal, as with `| grep`. A longer result probably goes to a file, so the bar should stay visible.
 const pipedBytes = 1 << 20
 
-// beside returns a writer for a result. If the result may appear on the terminal, the bar makes way for it.
+// beside returns a writer for a job's result. If the result may appear on the terminal, the writer hides the bar
+// while it writes.
 func (p *progressBar) beside(to *os.File) io.Writer {
 	switch info, err := to.Stat(); {
 	case p == nil || !p.enabled || err != nil:
@@ -201,11 +203,12 @@ func (p *progressBar) beside(to *os.File) io.Writer {
 	return to
 }
 
-// besideBar hides a bar from the start of each line to its end. The bar would erase the text when it is redrawn.
+// besideBar is a writer that hides the bar while a line is incomplete. Otherwise, redrawing the bar would erase
+// the partial line.
 type besideBar struct {
 	bar     *progressBar
 	to      *os.File
-	left    int64 // bytes for which the bar still makes way
+	left    int64 // the bar is hidden only for this many more bytes
 	midLine bool
 }
 

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// repairs prepares a job whose program fails on the files that "broken" names, and skips those after a slash.
-// It returns a function that runs the job, or continues it.
+// repairs prepares a job whose program fails on the values that the file "broken" lists. It skips a value that is
+// listed after a slash. repairs returns a function that runs the job, or continues it.
 func (w *world) repairs(flags string) func(broken string, status int, inStderr ...string) {
 	for _, v := range []string{"a", "b", "c"} {
 		w.write(v+".in", v+"\n")
@@ -36,7 +36,7 @@ func (w *world) repairs(flags string) func(broken string, status int, inStderr .
 	}
 }
 
-// writeRow runs another job.
+// writeRow writes one row with another job.
 func (w *world) writeRow(k, v, flags string) {
 	w.Helper()
 	w.want(w.run("", w.words(fmt.Sprintf(`run "SELECT '%s' k, '%s' v" --output-format json %s`, k, v, flags))...), 0, "")
@@ -88,7 +88,7 @@ func TestAStaleRetryIsRefused(t *testing.T) {
 			w := newWorld(t, nil)
 			run := w.repairs("--store s --key k -o out/ " + c.flags)
 			run(c.broken, 1)
-			w.writeRow("c", "x", "--keep 0 -o out/ "+c.later) // only the folder shows it
+			w.writeRow("c", "x", "--keep 0 -o out/ "+c.later) // with --keep 0, only the output folder shows this job
 			run("", 1, "was moved or replaced")
 			w.wantValues("out", c.want)
 		})
@@ -115,7 +115,7 @@ func TestAFailedJobKeepsNewerPartitions(t *testing.T) {
 	}
 }
 
-// The record is put back, as if the retry was killed right after its commit.
+// The test restores the run's record, as if the retry had been killed right after its commit.
 func TestARepeatedRetryDoublesNothing(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

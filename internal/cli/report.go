@@ -52,7 +52,7 @@ type reportOptions struct {
 	web         bool
 
 	store      string           // the --store of a local run
-	restores   *recordpb.Output // the format of the run that is retried, or nil
+	restores   *recordpb.Output // the output format of the run that is being retried, or nil
 	keepsEdits bool             // the retry has --if-changed keep
 
 	onHosts   bool // the job runs with --ssh
@@ -93,7 +93,8 @@ func reportPath(path *string) pflag.Value {
 	})
 }
 
-// addFormatFlag adds --output-format to a command. It also accepts further formats, for a folder.
+// addFormatFlag adds --output-format to a command. The argument further lists additional formats that the flag
+// accepts for an output folder.
 func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
 	formats := output.Formats()
 	names := strings.Join(formats, ", ")
@@ -140,11 +141,11 @@ type reporter struct {
 	observe  func(*api.Client, string) func() // see runner.Options.Observe
 
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
-	earlierBad bool        // an earlier job, which this command has finished first, has set records aside
+	earlierBad bool        // this command first finished an earlier job, which set records aside
 	waitText   string      // the latest explanation of why the job is waiting
 	guesses    []*pb.Note  // the notes that showGuesses and showStatusHint have printed
 	first      *pb.Job     // the job's status in the first progress event
-	latest     *pb.Job     // its status in the latest one
+	latest     *pb.Job     // the job's status in the latest progress event
 	summary    *pb.Summary // the job's outcome; nil until the end event arrives
 
 	analysis *pb.JobDetail              // for EXPLAIN ANALYZE; nil until the job is done
@@ -292,8 +293,8 @@ func (r *reporter) handle(event *pb.Event) {
 	}
 }
 
-// showGuesses prints a stream's warnings as soon as it is planned. The
-// summary of a stream may never come.
+// showGuesses prints a stream's warnings as soon as the stream is planned. They can't wait for the summary,
+// because a stream may never end.
 func (r *reporter) showGuesses(job *pb.Job) {
 	if r.spec.GetFollow() == nil || r.options.quiet || r.options.explain || r.app.json {
 		return
@@ -386,14 +387,16 @@ func (r *reporter) writeFiles(jobErr error) error {
 // failed again.
 func (r *reporter) hasBadRecords() bool {
 	bad := r.summary.GetJob().GetStats().GetCounters().GetRecordsSkipped()
-	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 && r.conn != nil { // a local run answers for its whole job
+	// On a cluster, count only the retried records. A local run's status covers the whole job.
+	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 && r.conn != nil {
 		bad = retry.GetRecords() - retry.GetSucceeded()
 	}
 	return bad > 0 && !r.options.allowBad
 }
 
-// leavesInput reports whether the command must fail because an incremental job's output lacks some input. The flag
-// --allow-bad excuses bad names and records, but not files that wait for the user.
+// leavesInput reports whether the command must fail because an incremental job has left some input unprocessed.
+// With --allow-bad, bad file names and bad records are tolerated, but files that wait for the user's decision are
+// not.
 func (r *reporter) leavesInput() bool {
 	job := r.summary.GetJob()
 	switch {
@@ -417,7 +420,8 @@ func (r *reporter) printOutcome() error {
 	}
 	resultOnStdout := r.out != nil && r.options.file == "" && !runner.WorkersWriteResult(r.spec)
 	if r.app.json && resultOnStdout {
-		// The JSON summary goes to standard error, where text about problems would break its parser.
+		// Print no text about problems here. The JSON summary goes to standard error, and extra text would break
+		// its parser.
 		if r.options.quiet && r.summary.GetError() == "" && !r.hasBadRecords() {
 			return nil
 		}
@@ -466,13 +470,14 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	return hints
 }
 
-// lacksDoneInput reports whether the retry of an incremental job's bad records has found their file changed or gone.
-// A new run would not read these records.
+// lacksDoneInput reports whether retrying an incremental job's bad records failed because their file has changed
+// or is gone. A new run would not read these records either.
 func lacksDoneInput(job *pb.Job) bool {
 	return job.GetBookmark() != nil && job.GetHasEarlierResult() && note.InputChanged.Caused(job.GetFailure())
 }
 
-// retryHints says how a local run continues. A job that has failed before its first batch is simply started again.
+// retryHints returns hints on how to continue a local run. A job that failed before its first batch needs no
+// retry: the user simply starts it again.
 func (r *reporter) retryHints() (hints []*pb.Note) {
 	job, id := r.summary.GetJob(), r.summary.GetLocal().GetRecord()
 	isAccepted := r.summary.GetError() == "" && r.options.allowBad && r.options.quiet
@@ -490,7 +495,8 @@ func (r *reporter) retryHints() (hints []*pb.Note) {
 		hints = append(hints, note.EditedInput.New("job", job.GetId(), "store", r.options.store))
 	}
 	for _, hint := range hints {
-		if slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetFunction() != "" }) { // only this program has it
+		// Only this binary has the job's Go functions, so the hint must name it instead of millrace.
+		if slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetFunction() != "" }) {
 			hint.Text = strings.Replace(hint.Text, "millrace", shellQuoted(os.Args[0]), 1)
 		}
 	}

@@ -59,7 +59,8 @@ func TestDeclaredCSVHasOneHeader(t *testing.T) {
 	}
 }
 
-// A job that keeps no result advances only as that is read, so its end can't be awaited after a read error.
+// A job that keeps no result advances only while the result is read. So after a read error, the command must not
+// wait for the job to end.
 func TestAnUnreadableResultEndsTheWait(t *testing.T) {
 	longtest.Skip(t)
 	c := newWorld(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"}).cluster()

@@ -14,7 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/runner"
 )
 
-// retryLocal continues a run in this process. The resources that the options leave open are those of the last run.
+// retryLocal continues a run in this process. Resource limits that the options don't set are taken from the
+// previous run.
 func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions) (err error) {
 	if cmp.Or(o.IfChanged, runner.Keep) != runner.Keep {
 		return usage("a retry keeps the finished batches, so --if-changed can only be keep: to start again, use millrace run")
@@ -28,7 +29,7 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 	}
 	had := rec.Resources
 	o.Slots, o.MemoryBytes = cmp.Or(o.Slots, int(had.GetSlots())), cmp.Or(o.MemoryBytes, had.GetMemoryBytes())
-	if !o.hostsFlag.Changed { // an empty value brings the job back to this machine
+	if !o.hostsFlag.Changed { // --ssh with an empty value moves the job back to this machine
 		o.hosts = had.GetHosts()
 	}
 	o.gpuDevices, o.exchangePort = cmp.Or(o.gpuDevices, had.GetGpuDevices()), cmp.Or(o.exchangePort, had.GetExchangePort())
@@ -40,8 +41,9 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 	return a.run(ctx, &newJob{Job: &jobflags.Job{Spec: o.Retries.Spec}, report: *report}, o)
 }
 
-// withRetryAdvice adds the retry to a run's refusal if the run's output file has the partial result of this
-// directory's newest job. With --overwrite, all of its calls would be repeated.
+// withRetryAdvice extends the error for an output file that already exists. If the file holds the partial result
+// of this directory's newest job, the error suggests retrying that job. Using --overwrite instead would repeat all
+// of the job's calls.
 func withRetryAdvice(ctx context.Context, refusal error, o *runOptions) error {
 	version := runner.FileVersion(o.OutputFile)
 	exit, isExit := errors.AsType[*exitError](refusal)

@@ -20,7 +20,7 @@ import (
 
 func runArgs(args ...string) []string { return append([]string{"run"}, args...) }
 
-// continuing returns the arguments of the command that a run has printed, and more flags.
+// continuing returns the arguments of the retry command that a run has printed, followed by the given flags.
 func (w *world) continuing(got outcome, more ...string) []string {
 	w.Helper()
 	command := regexp.MustCompile(`retry \w+-1( --store \w+)?`).FindString(got.stderr)
@@ -217,7 +217,7 @@ func (w *world) wantNoStaging() {
 	}
 }
 
-// Edited code applies to the rest, in a retry and with a key.
+// Edited code applies to the remaining batches, both in a retry and in a repeated run with a key.
 func TestRetryAfterAChange(t *testing.T) {
 	python := []string{"--python", "f.py:f", "--batch", "1", "--output-format", "lines"}
 	script := []string{"--command", "sh f.sh"}

@@ -23,7 +23,7 @@ var keyedQueries = []string{
 	"SELECT x.n AS k, x.k AS n FROM $x x",
 }
 
-// An iteration with exchanges gives the answer of one query that spells out its rounds.
+// An iteration with exchanges gives the same answer as a single query that spells out all rounds.
 func TestRandomIterations(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

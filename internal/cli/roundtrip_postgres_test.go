@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// beyondPostgres has values in place of the extremes that PostgreSQL refuses.
+// beyondPostgres has replacements for the extreme values that PostgreSQL refuses.
 var beyondPostgres = map[string]string{
 	"date": "['4713-01-01 (BC)', '5874897-12-31'][n]", "varchar": "['🦆', 'a\\'][n]",
 	"timestamp": earlyAndLate, "timestamp_s": earlyAndLate, "timestamp_ms": earlyAndLate,
@@ -22,7 +22,8 @@ var beyondPostgres = map[string]string{
 
 const earlyAndLate = "['4713-01-01 (BC) 00:00:00', '294247-01-10 04:00:54'][n]"
 
-// postgresTexts and duckDBTexts convert a column to a text that DuckDB can cast back, by its type in PostgreSQL.
+// postgresTexts and duckDBTexts convert a column to a text that DuckDB can cast back. They are keyed by the
+// column's type in PostgreSQL.
 var (
 	postgresTexts = map[string]string{"bytea": "encode(%s, 'hex')"}
 	duckDBTexts   = map[string]string{

@@ -16,8 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The round trips write a column of every type, and read it back. It must come back as DuckDB alone computes it,
-// unless a note or an error names the column.
+// The round-trip tests write a column of every type, and read it back. Each column must come back with the values
+// that plain DuckDB computes, unless a note or an error names the column.
 
 // moreTypes are the types and values that DuckDB's test_all_types() lacks.
 const moreTypes = `
@@ -31,7 +31,7 @@ const moreTypes = `
 	if(n < 3, {'b': [bit], 'u': uhugeint, 't': time_tz, 'n': -n::BIGNUM}, NULL) AS nested_text,
 	if(n < 3, [small_enum, NULL], NULL) AS nested_enum, if(n < 3, [located], NULL) AS nested_geometry, if(n < 3, [variant], NULL) AS nested_variant`
 
-// storable replaces the extremes that Parquet lacks, or that a time zone lets overflow.
+// storable has replacements for the extreme values that Parquet can't store, or that overflow in a time zone.
 var storable = map[string][]string{
 	"interval":     {"00:00:00", "83 years 3 months 999 days 00:16:39.999"},
 	"hugeint":      {"-" + strings.Repeat("9", 38), strings.Repeat("9", 38)},
@@ -45,7 +45,7 @@ var (
 	asText = []string{"union", "variant", "nested_variant"}
 	// textForOthers are the columns that only Millrace restores from Parquet and Arrow.
 	textForOthers = []string{"uhugeint", "bignum", "time_tz", "bit", "nested_text", "nested_geometry"}
-	// notes has all columns that a format must note, and it may note no other.
+	// notes lists, for each format, exactly the columns that must get a note.
 	notes = map[string][]string{
 		"csv":      {"texts", "blobs"},
 		"json":     append([]string{"nonfinite", "double_array"}, asText...),
@@ -62,7 +62,7 @@ type trip struct {
 	*world
 	db      *duckdb.DB
 	all     string           // a query with a low value, a high value and NULL of each type, in the rows n = 1, 2 and 3
-	columns []*workpb.Column // of all, without n
+	columns []*workpb.Column // the columns of the query all, without n
 }
 
 func newTrip(t *testing.T) *trip {
@@ -137,8 +137,9 @@ func (r *trip) wantNotes(format string, got outcome) {
 	}
 }
 
-// spelled returns a query for the type and the text of each value, as a JSON object for each row. With cast, it
-// first converts the values to their original types, as the reader of a format without these types must.
+// spelled returns a query for the type and the text of each value, as one JSON object per row. With cast, the
+// query first converts the values to their original types, as a reader must do for a format that lacks these
+// types.
 func spelled(columns []*workpb.Column, from string, cast bool) string {
 	var items []string
 	for _, c := range columns {
@@ -289,15 +290,16 @@ func TestValuesThatAFormatLacksAreErrors(t *testing.T) {
 		0, "i,u\n3000000:00:00,170141183460469231731687303715884105728\n")
 }
 
-// The script reads our files with pyarrow and Polars, and saves what they have read without Millrace's marks. It
-// also takes Arrow's own types through Millrace.
+// The script reads our files with pyarrow and Polars, and saves the data again without Millrace's marks. It also
+// sends Arrow's own types through Millrace.
 func TestRoundTripThroughPython(t *testing.T) {
 	longtest.Skip(t)
 	if exec.Command("python3", "-c", "import importlib.util as u; u.find_spec('polars') and u.find_spec('pyarrow') or exit(1)").Run() != nil {
 		t.Skip("SKIPPED: python3 has no pyarrow, or no Polars")
 	}
 	r := newTrip(t)
-	// Polars has nanoseconds for times, and milliseconds for seconds. It has no intervals, and no 24:00.
+	// Polars reads times in nanoseconds, and timestamps in seconds as milliseconds. It has no intervals, and no
+	// 24:00.
 	forPolars := []string{"interval", "nested_native", "time", "time_ns", "timestamp_s", "infinite_s"}
 	for _, format := range []string{"parquet", "arrow"} {
 		r.query(r.all, "n.csv", "-o", "pyarrow."+format)
@@ -315,7 +317,7 @@ func TestRoundTripThroughPython(t *testing.T) {
 	}
 	for _, format := range []string{"parquet", "arrow"} {
 		noted := notes[format]
-		if format == "parquet" { // it has milliseconds for seconds, which DuckDB can't cast back
+		if format == "parquet" { // Parquet stores seconds as milliseconds, which DuckDB can't cast back
 			noted = append(slices.Clone(noted), "timestamp_s", "infinite_s")
 		}
 		r.readBack(r.without(noted...), true, "pyarrow-"+format+".arrow")

@@ -39,9 +39,9 @@ func (a *app) runReported(ctx context.Context, r *reporter, run func() error) er
 		err = cmp.Or(writeReport(context.WithoutCancel(ctx), r.pageFile, r.page, id), err)
 	}
 	if o.web && ctx.Err() == nil {
-		// The next program in a pipeline waits for the end of the result.
+		// Close standard output now, because the next program in a pipeline waits for the end of the result.
 		a.stdout.Close()
-		if errors.Unwrap(err) != nil { // such as a full disk, which the page doesn't show
+		if errors.Unwrap(err) != nil { // print errors that the page doesn't show, such as a full disk
 			fmt.Fprintln(a.stderr, "millrace:", view.PlainLines(err.Error()))
 		}
 		fmt.Fprintln(a.stderr, "millrace: the page stays open until you press Ctrl-C")

@@ -63,7 +63,8 @@ func TestTablesBesideTheInput(t *testing.T) {
 	w.want(w.run("", "run", "--function", "zipped", "in.txt"), 1, "", "--table users=FILE")
 }
 
-// A stream with groups gives its steps snapshots of their tables. Each run takes the current ones.
+// A stream with groups gives its steps snapshots of their tables. Each run takes new snapshots of the current
+// tables.
 func TestTablesOfAStreamWithGroups(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

@@ -80,7 +80,7 @@ func TestTheSecondSignalEndsAtOnce(t *testing.T) {
 	w.run("", "run", "-q", "--command", "cat", "books/a.txt") // removes the first process's temporary files
 }
 
-// gone checks that this test has left no process that runs the given command.
+// gone checks that no process from this test is still running the given command.
 func (w *world) gone(command string) {
 	w.Helper()
 	processes, err := filepath.Glob("/proc/[0-9]*/cwd")

@@ -10,7 +10,7 @@ import (
 
 const twoEvents = `{"ts":"2020-01-01 00:00:00","id":1,"s":500}` + "\n" + `{"ts":"2020-01-01 00:05:00","id":1,"s":200}` + "\n"
 
-// A stream refuses what it can't do before it reads a record, and names the way out.
+// A stream refuses an unsupported query before it reads a record, and suggests an alternative.
 func TestStreamsRefuseWithAWayOut(t *testing.T) {
 	needSQL(t)
 	const database = "'postgres://me@127.0.0.1:1/db?table=t'"
@@ -43,7 +43,7 @@ func TestStreamsRefuseWithAWayOut(t *testing.T) {
 	}
 }
 
-// A join could put a delete after the row that brings its key back.
+// A join could reorder a delete after a later row that inserts the same key again.
 func TestDeletesNeedTheirOrder(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, nil)
@@ -84,7 +84,8 @@ func TestALabelOfAnAbsurdTime(t *testing.T) {
 	}
 }
 
-// The time of a record that a function drops closes windows, unless the function makes that time.
+// A record that a function drops still advances the watermark and closes windows, unless the function itself
+// computes the record's time.
 func TestWindowsBehindFunctions(t *testing.T) {
 	needSQL(t)
 	const job = `{source: {stdin: true, format: json}, follow: {idle: 1h}, stages: [%s,
@@ -98,7 +99,7 @@ func TestWindowsBehindFunctions(t *testing.T) {
 	})
 	for _, file := range []string{"filter.yaml", "query.yaml"} {
 		cmd := w.command("run", file, "--events=events")
-		in, _ := cmd.StdinPipe() // it fails only after Start
+		in, _ := cmd.StdinPipe() // StdinPipe can fail only after Start
 		w.want(w.afterFirstResult(cmd, func() { fmt.Fprint(in, twoEvents) }, func() { in.Close() }), 0, "minute,n\n2020-01-01 00:00:00,1\n")
 		if n := note.TimeAfterFilter.In(w.notesIn("events")); n != nil {
 			t.Errorf("%s: %v", file, n)

@@ -74,7 +74,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		}
 	}
 	if len(c.AllowCommands) > 0 || c.Owner != "" {
-		c.Programs.Group, _ = box.DivideGroup() // the child warns if there is none
+		c.Programs.Group, _ = box.DivideGroup() // if this fails, the child prints a warning
 	}
 	reserve := memoryReserve(c.MemoryBytes)
 	status, err := supervisor.Run(supervisor.Config{
@@ -85,7 +85,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		Drain:       ctx.Done(), Stop: a.stopNow.Done(), Kill: tunnel.kill, Logger: logger.With("worker", c.Name),
 	})
 	if err != nil {
-		temp.Clean(c.TempDir) // no later child will
+		temp.Clean(c.TempDir) // clean up here, because no further child will start
 	}
 	switch {
 	case err != nil || a.stopNow.Err() != nil:
@@ -134,10 +134,10 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	if err != nil {
 		return failed(err)
 	}
-	c.KeysRenewed = func(keys identity.Content) { // the token may have expired when the next child starts
+	c.KeysRenewed = func(keys identity.Content) { // save the keys: the token may have expired when the next child starts
 		next := s
 		next.Worker.Keys = keys
-		_ = child.Started(next) // these settings were encoded before
+		_ = child.Started(next) // can't fail: these settings were encoded before
 	}
 	limitWorkerMemory(c.MemoryBytes)
 	if c.Tunneled && c.Labels[hostLabel] != "" {
@@ -147,7 +147,8 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	if err != nil {
 		return startError(ctx, err)
 	}
-	s.Worker.Watch = telemetry.Addresses{Metrics: w.Watched().MetricsAddr(), Profiles: w.Watched().ProfilesAddr()} // port 0 is chosen once
+	// Save the actual addresses, so that the next child reuses the ports that port 0 selected.
+	s.Worker.Watch = telemetry.Addresses{Metrics: w.Watched().MetricsAddr(), Profiles: w.Watched().ProfilesAddr()}
 	if err = child.Started(s); err == nil && child.Crash == nil {
 		err = a.printStartupValues([]startupValue{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
 	}

@@ -16,11 +16,11 @@ import (
 // everydayTask is a task of several steps that must take at most two commands. Its texts are shell scripts.
 type everydayTask struct {
 	name     string
-	programs string // that it needs
+	programs string // the programs that the task needs
 	servers  []func(*world)
 	given    string
 	typed    [2]string
-	status   int // of the first command
+	status   int // the exit status of the first command
 	check    string
 	want     string // the output of the commands and of check
 }
@@ -137,7 +137,8 @@ func TestEverydayTasks(t *testing.T) {
 	}
 }
 
-// typed runs a shell script that has the command millrace, checks its status, and returns its output.
+// typed runs a shell script in which the command millrace is available. It checks the exit status, and returns the
+// output.
 func (w *world) typed(script string, status int) string {
 	w.Helper()
 	cmd := w.command()
@@ -149,7 +150,7 @@ func (w *world) typed(script string, status int) string {
 	return got.stdout
 }
 
-// withWebsite sets $SITE. Each page has its own path as its text, except /missing.
+// withWebsite starts a web server, and sets $SITE. The content of each page is its own path, except for /missing.
 func withWebsite(w *world) {
 	site := httptest.NewServer(http.HandlerFunc(func(to http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/missing" {

@@ -167,7 +167,7 @@ func topicJobs(w *topicWorld) {
 	w.wantContent("a.csv", "n\n0\n1\n")
 }
 
-// Aborted and open transactions, their markers, and tombstones have offsets, but are no records.
+// Aborted and open transactions, their markers, and tombstones have offsets, but are not records.
 func topicHoles(w *topicWorld) {
 	client := w.connect(kgo.TransactionalID(w.topic))
 	for _, value := range []string{"a,1", "aborted,2", "b,3", "aborted,4", "open,5"} {

@@ -121,7 +121,7 @@ func TestTotalsAreNotSentAsMessages(t *testing.T) {
 	w.want(w.line("run 'SELECT count(*) FROM input' a.csv --incremental --key k -o out/"), 0, "")
 }
 
-// The program fails on the line 2 until it is mended. It runs before the totals, or after a DISTINCT.
+// The program fails on the line "2" until it is fixed. It runs either before the totals, or after a DISTINCT.
 func TestARetryAddsToTheCurrentTotals(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
@@ -140,7 +140,7 @@ func TestARetryAddsToTheCurrentTotals(t *testing.T) {
 		job := w.events("events").end().GetJob().GetId()
 		w.write("in/2.txt", "3\n")
 		w.want(w.line(run), 0, "")
-		if strings.HasPrefix(stages, program) { // the second run has taken the failed value over
+		if strings.HasPrefix(stages, program) { // the failed value now belongs to the second run
 			job = w.events("events").end().GetJob().GetId()
 		}
 		w.write("check.sh", "echo $1")

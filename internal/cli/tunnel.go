@@ -17,11 +17,11 @@ import (
 // workerTunnel is the supervisor's side of a worker's tunnel, with `run --ssh` or `up ssh`.
 type workerTunnel struct {
 	files []*os.File    // for the child
-	kill  chan struct{} // closed when the child has had its time to stop
+	kill  chan struct{} // closed when the child's time to stop has run out
 }
 
-// openTunnel opens the worker's tunnel, if it has one. The tunnel's end acts like two signals: it cancels both
-// the returned context and a.stopNow.
+// openTunnel opens the worker's tunnel, if it has one. When the tunnel closes, the worker stops as after two
+// signals: both the returned context and a.stopNow are cancelled.
 func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context, workerTunnel, error) {
 	if !ssh.HasTunnel() {
 		return ctx, workerTunnel{}, nil

@@ -41,7 +41,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	if err != nil {
 		return err
 	}
-	end = clusterCrashed // also after a panic
+	end = clusterCrashed // assume a crash from here on, which also covers a panic
 	ctx, endPool := context.WithCancel(ctx)
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
 	served := make(chan error, 1)
@@ -87,12 +87,13 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 		return nil, at, err
 	}
 	c.Version, c.Logger, c.OpenStore = Version, logger, open.Store
-	c.Store, c.ShareStore = cmp.Or(c.Store, folder.path("store")), true // workers with the same home can read it anyway
+	// Sharing the store is safe, because workers with the same home folder can read it anyway.
+	c.Store, c.ShareStore = cmp.Or(c.Store, folder.path("store")), true
 
 	host, port, _ := net.SplitHostPort(c.Listen) // finish has checked it
 	choices := [][2]string{{port, portOf(c.Gossip)}}
 	if !hasListen || port == "0" {
-		if last, err := folder.addresses(); err == nil { // workers and other people's logins still use these
+		if last, err := folder.addresses(); err == nil { // reuse the last ports: workers and other users' logins still use them
 			choices = slices.Insert(choices, 0, [2]string{portOf(last.Local), last.GossipPort})
 		}
 		choices = append(choices, [2]string{"0", "0"})

@@ -11,8 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// exposure says how another user's job could gain the rights of the pool's user: through the given keys,
-// the store, temporary files, or a program that the pool runs. It is empty if none is within reach.
+// exposure checks whether another user's job could gain the rights of the pool's user. That is possible if jobs
+// can read the given keys, the store or the temporary files, or can overwrite a program that the pool runs. The
+// result describes the exposed path, or is empty if there is none.
 func (o *upOptions) exposure(keys ...string) string {
 	w := o.worker
 	private := slices.Concat(keys, []string{o.coordinator.config.Store, cmp.Or(w.TempDir, os.TempDir())})
@@ -36,8 +37,8 @@ func (o *upOptions) exposure(keys ...string) string {
 	return ""
 }
 
-// firstInFolder returns the first local path that is a folder or lies below it, by its name or through
-// links. Neither needs to exist on this machine.
+// firstInFolder returns the first local path that equals the folder or lies below it, either by name or through
+// symbolic links. Neither the folder nor the paths need to exist on this machine.
 func firstInFolder(folder string, paths ...string) string {
 	for _, path := range paths {
 		if path == "" || location.IsURL(path) {

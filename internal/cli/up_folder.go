@@ -17,9 +17,9 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// clusterFolder holds the keys, the store and the addresses of a cluster that `up` runs. While its lock
-// file exists, the user's other commands take it as a login, so `up` never changes the saved login. An
-// orderly stop removes that file. A file that no process has locked means that the cluster has crashed.
+// clusterFolder holds the keys, the store and the addresses of a cluster that `up` runs. While the folder's lock
+// file exists, the user's other commands treat the folder as a login. So `up` never has to change the saved login.
+// An orderly stop removes the lock file. If the file exists but is not locked, the cluster has crashed.
 type clusterFolder string
 
 // The files in a clusterFolder.
@@ -42,12 +42,12 @@ type clusterEnd int
 const (
 	clusterCrashed clusterEnd = iota
 	clusterStopped
-	clusterNotStarted // an earlier crash still counts
+	clusterNotStarted // the cluster never started, so the state of an earlier crash is kept
 )
 
-// lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which others can test without
-// taking it. This process must not call isUp, because closing the file again would drop the lock. An
-// error repeats the typed arguments.
+// lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which other processes can test without
+// taking it. This process must not call isUp, because closing the file there would release the lock. The argument
+// typed is the command line, which an error uses to suggest another command.
 func lockCluster(name string, typed []string) (_ clusterFolder, unlock func(clusterEnd), err error) {
 	path, err := store.MakeStateFolder(upName, name)
 	if err != nil {
@@ -98,11 +98,11 @@ func secondPoolCommand(typed []string, name, server string) string {
 	return strings.Join(words, " ")
 }
 
-// isOwn reports whether the cluster runs or has crashed.
+// isOwn reports whether the folder's lock file exists, which means that the cluster is running or has crashed.
 func (f clusterFolder) isOwn() bool { return !modTime(f.path(clusterLockFile)).IsZero() }
 
-// isUp reports whether another process runs the cluster. On a file system without locks, the lock
-// file's existence decides.
+// isUp reports whether another process runs the cluster. On a file system without locks, it reports whether the
+// lock file exists.
 func (f clusterFolder) isUp() bool {
 	file, err := os.Open(f.path(clusterLockFile))
 	if err != nil {
@@ -124,7 +124,8 @@ func (f clusterFolder) makeKeys(owner string) error {
 		return m.err
 	}
 	operator := f.operator()
-	_, _ = os.Remove(operator.Cert), os.Remove(operator.Key) // the owner's name may be "operator"
+	// Remove the old files first, in case the owner is named "operator".
+	_, _ = os.Remove(operator.Cert), os.Remove(operator.Key)
 	made, err := identity.Issue(f.keys(), owner, []identity.Role{identity.Operator}, nil, defaultValidity)
 	if err != nil {
 		return err
@@ -161,7 +162,7 @@ func (at clusterAddresses) isHere() bool {
 	return machine == at.Machine
 }
 
-// nearest returns the address that this machine dials.
+// nearest returns the coordinator's address for clients on this machine.
 func (at clusterAddresses) nearest() string {
 	if at.isHere() {
 		return at.Local
@@ -176,9 +177,9 @@ func (at clusterAddresses) matches(server string) bool {
 	return sharesServer(server, at.Advertised+","+at.nearest()) || sameMachine && portOf(server) == portOf(at.Local)
 }
 
-// findOwnCluster returns the user's cluster at the address of --server, or "" for none. Without --server it
-// returns the one that started last, unless the user has logged in elsewhere since. It fails if that cluster
-// has crashed, so that its jobs go nowhere else.
+// findOwnCluster returns the user's own cluster at the address of --server, or "" if there is none. Without
+// --server, it returns the cluster that started last, unless the user has logged in elsewhere since. It fails if
+// that cluster has crashed, so that its jobs are not sent to another cluster by accident.
 func findOwnCluster(server string) (found clusterFolder, address string, err error) {
 	state, err := store.StateFolder()
 	if err != nil {
@@ -194,7 +195,7 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 		case !folder.isOwn():
 		case isNamed && folder.isUp():
 			return folder, server, nil
-		case isNamed: // a later cluster may run at the same address
+		case isNamed: // keep looking: another cluster may be running at the same address
 			found, address = folder, server
 		case server == "" && started.After(latest):
 			found, address, latest = folder, at.nearest(), started

@@ -27,10 +27,10 @@ const (
 	maxPoolWorkers = 10_000
 )
 
-// poolName is the form of --name. It leaves room for the rest of a worker's name in a DNS label.
+// poolName matches a valid --name. Its length limit leaves room for the rest of a worker's name in a DNS label.
 var poolName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,28}[a-z0-9])?$`)
 
-// The flags of `up`. It borrows the definitions of the worker's and the coordinator's.
+// These are the flags of `up`. Its worker and coordinator flags reuse the definitions from those commands.
 var (
 	upPoolFlags   = []string{"min", "max", "idle-exit", "name"}
 	upWorkerFlags = []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox",
@@ -61,7 +61,7 @@ type upOptions struct {
 	// These fields have no flag.
 	hosts        []string // see pool.Config.Hosts
 	script       string   // the path of the user's launcher
-	keepsWorkers bool     // the workers go on when the command ends, because a successor takes them over
+	keepsWorkers bool     // the workers keep running when the command ends, because a successor takes them over
 }
 
 // addUpFlags adds the shared flags to a launcher's command. The command already has its own flags.
@@ -103,8 +103,8 @@ func describeDefault(flag *pflag.Flag, text string) {
 	settings.Mark(flag, text)
 }
 
-// joins reports whether the pool joins a cluster that exists. MILLRACE_SERVER and the config file are
-// meant for clients, and don't count.
+// joins reports whether the pool joins an existing cluster. Only the --server flag counts, because MILLRACE_SERVER
+// and the config file are meant for clients.
 func (o *upOptions) joins() bool { return o.cmd.Flags().Changed("server") }
 
 // finish checks the options, and fills in defaults. It may be called again.
@@ -134,8 +134,8 @@ func (o *upOptions) finish() error {
 	return cmp.Or(o.checkPublic(), o.makePathsAbsolute())
 }
 
-// connectRule is the rough form of --allow-connect. The workers check the rest. They start in another folder or on
-// another machine, so paths are absolute.
+// connectRule roughly checks the syntax of --allow-connect; the workers do the full check. Paths must be absolute,
+// because the workers start in another folder or on another machine.
 var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|read=true|tls=false))*$`)
 
 // checkPublic refuses credentials in the options, which go into manifests and onto command lines.
@@ -157,7 +157,8 @@ func (o *upOptions) checkPublic() error {
 	return nil
 }
 
-// makePathsAbsolute resolves the workers' paths here, because they start in another folder.
+// makePathsAbsolute makes the paths in the workers' settings absolute, because the workers start in another
+// folder.
 func (o *upOptions) makePathsAbsolute() (err error) {
 	absolute := func(given string) string {
 		path := strings.TrimSuffix(given, ":ro")
@@ -188,15 +189,15 @@ func (o *upOptions) owner() string {
 	return cmp.Or(o.worker.Owner, strings.ReplaceAll(loginName(), `\`, "-"), "owner")
 }
 
-// trust lets the cluster's owner run any program, unless --allow-command says which ones are allowed.
-// The workers check each job's user, so a person who is admitted later gains nothing from this.
+// trust lets the cluster's owner run any program, unless --allow-command lists the allowed programs. The workers
+// check each job's user, so users who are admitted later don't get this right.
 func (o *upOptions) trust(owner string) {
 	if w := o.worker; len(w.AllowCommands) == 0 {
 		w.Owner = cmp.Or(w.Owner, owner)
 	}
 }
 
-// args returns the named flags as arguments for another process. It leaves out those with their defaults.
+// args returns the named flags as arguments for another process. It omits flags that have their default values.
 func (o *upOptions) args(names ...[]string) (args []string) {
 	groupOf(o.cmd, slices.Concat(names...)).VisitAll(func(f *pflag.Flag) {
 		if value := f.Value.String(); value != f.DefValue {
@@ -206,8 +207,8 @@ func (o *upOptions) args(names ...[]string) (args []string) {
 	return args
 }
 
-// workerArgs returns the workers' settings. They read no config file, whose section for workers could give
-// jobs more access than `up` has announced.
+// workerArgs returns the workers' settings as arguments. The workers read no config file, because its worker
+// section could give jobs more access than `up` has announced.
 func (o *upOptions) workerArgs() []string { return append(o.args(upWorkerFlags), "--config=/dev/null") }
 
 func (o *upOptions) poolConfig(id string) pool.Config {

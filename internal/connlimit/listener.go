@@ -19,7 +19,7 @@ const handshakeTimeout = 5 * time.Second
 type Listener struct {
 	net.Listener
 	handshakes, known *Pool
-	conns             sync.Map // net.Addr to *handshake, and after Admit to the release function
+	conns             sync.Map // maps a net.Addr to its *handshake, or after Admit to its release function
 }
 
 type handshake struct {
@@ -28,7 +28,7 @@ type handshake struct {
 	release func()
 }
 
-// Listen limits a TCP listener to the given numbers of open handshakes and admitted connections.
+// Listen wraps a TCP listener, and limits the number of open handshakes and the number of admitted connections.
 func Listen(l net.Listener, handshakes, known int, log *slog.Logger) *Listener {
 	limited := &Listener{
 		Listener:   l,
@@ -39,7 +39,8 @@ func Listen(l net.Listener, handshakes, known int, log *slog.Logger) *Listener {
 	return limited
 }
 
-// Accept returns the next connection. It is closed unless Admit is called for it in time.
+// Accept returns the next connection. The connection is closed unless Admit is called for it within
+// handshakeTimeout.
 func (l *Listener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err != nil {

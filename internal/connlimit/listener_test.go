@@ -26,8 +26,9 @@ type fakeListener struct {
 
 func (l *fakeListener) Accept() (net.Conn, error) { return l.next, nil }
 
-// A letter is a connection from a host, and a capital completes its handshake. A dot is a
-// connection that was closed. There is room for 3 handshakes and 4 connections, 3 of one peer.
+// Each letter is a connection from that host. An upper-case letter also completes its handshake. A dot is a
+// connection that was closed. There is room for 3 handshakes and 4 admitted connections, at most 3 of them from
+// one peer.
 func TestWhichConnectionIsClosed(t *testing.T) {
 	for _, c := range []struct{ arrive, open, later string }{
 		{"abbbb", "a..bb", "....."},

@@ -8,7 +8,7 @@ import (
 const (
 	// maxLogKeys limits the keys that a LogLimit remembers.
 	maxLogKeys = 1_000
-	// maxLogLines limits all lines in logEvery, because a peer can vary its key.
+	// maxLogLines limits the total number of lines in each logEvery interval, because a peer can vary its key.
 	maxLogLines = 100
 )
 
@@ -17,7 +17,7 @@ const (
 type LogLimit struct {
 	mu    sync.Mutex
 	seen  map[string]logged
-	since time.Time // the start of the interval that lines counts
+	since time.Time // the start of the interval in which the lines are counted
 	lines int
 }
 

@@ -16,8 +16,8 @@ import (
 // logEvery is how often the same warning is logged.
 const logEvery = time.Minute
 
-// Pool holds a bounded number of connections. When it is full, it closes a connection of the
-// peer that has the most, so one peer can't lock the others out.
+// Pool holds a bounded number of connections. When the pool is full, it closes a connection of the peer with the
+// most connections, so that one peer can't lock the others out.
 type Pool struct {
 	size        int
 	log         *slog.Logger
@@ -28,7 +28,7 @@ type Pool struct {
 	mu     sync.Mutex
 	peers  map[string][]*entry // oldest first
 	open   int
-	serial uint64 // of the newest entry
+	serial uint64 // the serial number of the newest entry
 }
 
 type entry struct {

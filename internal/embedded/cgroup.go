@@ -20,7 +20,8 @@ func Cores() int {
 	if os.Getenv("GOMAXPROCS") != "" {
 		return runtime.GOMAXPROCS(0)
 	}
-	return min(runtime.GOMAXPROCS(0), groupCores(system)) // Go ignores a parent's quota, and raises a quota to 2
+	// GOMAXPROCS alone is not enough: Go ignores a parent cgroup's quota, and raises a smaller quota to 2.
+	return min(runtime.GOMAXPROCS(0), groupCores(system))
 }
 
 // groupCores returns the tightest CPU quota in cores, rounded up; math.MaxInt if there is none.
@@ -101,7 +102,7 @@ func ownGroup(root fs.FS, controller string) (own, kind string) {
 
 func listed(list, name string) bool { return slices.Contains(strings.Split(list, ","), name) }
 
-// words returns the words in the named files. It skips missing files.
+// words returns the whitespace-separated words in the named files. It skips missing files.
 func (g group) words(files ...string) (all []string) {
 	for _, name := range files {
 		text, _ := fs.ReadFile(g.root, path.Join(".", g.folder, name))
@@ -110,7 +111,7 @@ func (g group) words(files ...string) (all []string) {
 	return all
 }
 
-// number parses a word. A missing word and "max" give 0.
+// number parses words[i] as a number. It returns 0 if the word is missing or is "max".
 func number(words []string, i int) (n int64) {
 	if i < len(words) {
 		n, _ = strconv.ParseInt(words[i], 10, 64)

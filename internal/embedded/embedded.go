@@ -59,8 +59,8 @@ const MaxSlots = session.MaxSlots
 type Config struct {
 	// Slots is how many batches run at once. With 0, the cluster has no worker.
 	Slots int
-	// Cores replaces Slots for queries and planning, unless it is 0. The other slots are for programs
-	// and functions, which may mostly wait.
+	// Cores is the number of slots that queries and planning may use, or 0 for all slots. The remaining slots are
+	// for programs and functions, which may spend most of their time waiting.
 	Cores int
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
@@ -73,27 +73,29 @@ type Config struct {
 	Bookmarks store.Store
 	// Logged keeps the coordinator's log in Store, so that another process can continue the job.
 	Logged bool
-	// Shows is as in coordinator.Config.
+	// Shows is passed on as coordinator.Config.Shows.
 	Shows *coordinator.Stored
-	// JobID is the ID of the cluster's only job, which ends in -1. It may be empty. If it is set, the caller makes
-	// sure that no other cluster writes to Store.
+	// JobID is the ID of the cluster's only job, and must end in "-1". It may be empty. If it is set, the caller
+	// must make sure that no other cluster writes to Store.
 	JobID string
-	// Outlives leaves the uncommitted output of a job that can go on in its place.
+	// Outlives means that the job may continue after this cluster stops, so its uncommitted output is left in
+	// place.
 	Outlives bool
-	// Socket is the path of a Unix socket for other processes of the user, in a private folder. It may be empty.
+	// Socket is the path of a Unix socket through which the user's other processes can reach the coordinator. It
+	// must be in a private folder. It may be empty.
 	Socket string
 	// Resumable splits a query into several batches even if one batch would be faster. An interrupted run
 	// can then keep its finished batches.
 	Resumable bool
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
-	// RetainBytes is as in coordinator.Config.
+	// RetainBytes is passed on as coordinator.Config.RetainBytes.
 	RetainBytes int64
-	// ReadsEdited and OwnFolders are as in agent.Config.
+	// ReadsEdited and OwnFolders are passed on to agent.Config.
 	ReadsEdited bool
 	OwnFolders  []string
-	// Hosts is the number of hosts for which the worker plans. If Origin is set, it starts them, and the worker only
-	// plans and commits.
+	// Hosts is the number of hosts that the worker plans for. If Origin is set, the cluster starts these hosts,
+	// and the worker in this process only plans and commits.
 	Hosts  int
 	Origin *origin.Config
 	// Labels are the worker's labels. They should include every label that the job requires.
@@ -123,7 +125,7 @@ type Cluster struct {
 	coordinator *coordinator.Coordinator
 	store       store.Store
 	hosts       *origin.Server // nil without Config.Origin
-	hostLogs    *joblog.Writer // likewise
+	hostLogs    *joblog.Writer // nil without Config.Origin
 
 	listener *bufconn.Listener
 	server   *grpc.Server
@@ -165,11 +167,12 @@ func Start(config Config) (*Cluster, error) {
 	coordinatorConfig := coordinator.Config{
 		Logger: config.Logger, LoneWorker: true, Cores: config.Cores, RetainBytes: config.RetainBytes, Shows: config.Shows,
 		JobPrefix: strings.TrimSuffix(config.JobID, "1"), KeepFor: KeepFor,
-		Address: cmp.Or(config.JobID, "run-"+rand.Text()), // a coordinator follows one with its own address at once
+		// A coordinator takes over at once from a previous leader that had the same address.
+		Address: cmp.Or(config.JobID, "run-"+rand.Text()),
 	}
 	if config.Origin != nil {
 		coordinatorConfig.Planner, coordinatorConfig.Lease = workerName, hostLease
-		keys := [][]byte{[]byte(rand.Text())} // without seals, a host could answer for the commit
+		keys := [][]byte{[]byte(rand.Text())} // seal the leases, or a host could forge the outcome of the commit
 		coordinatorConfig.LeaseKeys = func() [][]byte { return keys }
 	}
 	if config.Logged {
@@ -205,7 +208,8 @@ func Start(config Config) (*Cluster, error) {
 	return c, nil
 }
 
-// listen also serves at a Unix socket. Without one, as when the path is too long, other processes see only the store.
+// listen additionally serves the coordinator on a Unix socket. If that fails, for example because the path is too
+// long, other processes can see the job only in the store.
 func (c *Cluster) listen(socket string) {
 	if socket == "" {
 		return
@@ -215,7 +219,7 @@ func (c *Cluster) listen(socket string) {
 	}
 }
 
-// Stored returns the job of a cluster that was closed, or nil. Its objects may be in Config.Folder.
+// Stored returns the job of a closed cluster, or nil. The job's objects may be in Config.Folder.
 func (c *Cluster) Stored() *coordinator.Stored { return c.coordinator.Stored() }
 
 // keepsFiles reports whether the worker, which is stopping, must leave the job's uncommitted output.
@@ -348,7 +352,7 @@ func (c *Cluster) start(name string, part func() error) {
 // Close stops the cluster, and waits for its goroutines. It returns their errors, except those that the
 // shutdown itself causes.
 func (c *Cluster) Close() error {
-	if c.hosts != nil { // first, because the worker may remove the staging folder
+	if c.hosts != nil { // stop the hosts first, because the worker may remove the staging folder
 		c.hosts.Close()
 		c.hostLogs.Close()
 	}

@@ -5,18 +5,18 @@
 //	             bound decides where a query may be split, and derive writes the parts
 //	source       lists files, and opens parts of them
 //	lake         reads and writes the logs of Delta and Iceberg tables
-//	fileid       knows a file from run to run
-//	excerpt      fetches what a query needs of remote Parquet files
+//	fileid       recognizes a file from one run to the next
+//	excerpt      fetches the parts of remote Parquet files that a query needs
 //	reader       decodes CSV, JSON and lines into Arrow batches
 //	format       converts between a step's input or output and the file formats
 //	printed      detects JSON or CSV in a program's output
-//	values       knows which runs of a program an incremental job has made
+//	values       tracks which runs of a program an incremental job has done
 //	processor    the contract of a step
 //	processors   the steps: sql, command, python, function; chain joins them
 //	duckdb       the SQL engine (cgo)
 //	exchange     writes and reads the outputs between stages
 //	sink         writes and commits a result's files; topic and webhook send messages, postgres
-//	             writes its tables, and table those of Delta and Iceberg
+//	             writes PostgreSQL tables, and table writes Delta and Iceberg tables
 //	stream       runs a job over an endless input
 //	roots        confines file access to the data roots
 //	network      confines connections to the allowed addresses, and each secret to its address
@@ -29,11 +29,11 @@
 //
 // # Terms
 //
-//   - form: the part of an Arrow field that DuckDB's types lack, such as a tensor's shape.
+//   - form: the properties of an Arrow field that DuckDB's types can't express, such as a tensor's shape.
 //   - widen: to replace a column's guessed type by one that holds more values.
 //   - run: one process of a program, for one item.
-//   - held record, probe: a stream's record whose calls have failed, and which waits for another call's success; a
-//     call that tests whether an outage is over.
+//   - held record: a stream's record whose calls have failed, and that waits until another call succeeds.
+//   - probe: a call that tests whether an outage is over.
 //   - label: an expression from which a window's start can be computed, such as the window's end.
 //   - time probe: the query that reads the time of a stream's records before the steps that may drop them.
 //   - draft: a bookmark's planned commit. Its tag names its output files.
@@ -41,7 +41,7 @@
 //
 // # Where each rule is
 //
-//   - Which format has a file? peek in source/sniff.go, FormatOfText in source/content.go.
+//   - What is a file's format? peek in source/sniff.go, FormatOfText in source/content.go.
 //   - Which code reads and writes a format? formatCodecs in format/codec.go.
 //   - Which files are refused? foreignFormats in source/foreign.go, lakeFormats in source/lake.go.
 //   - Which members of an archive does a path name? listEntry in source/archive_list.go. How is one read? fill in
@@ -61,7 +61,7 @@
 //   - What does a failed request do to a job? RequestFailure in source/request.go.
 //   - Where does a record end, and where may a file be cut? End in reader/dialect.go, Start in
 //     reader/start.go.
-//   - Which texts does a guess take for numbers? reader/written.go.
+//   - Which texts are guessed to be numbers? reader/written.go.
 //   - Does the day or the month come first? orderIn in reader/order.go.
 //   - Is a guess doubtful? doubtsHeader, otherDelimiter and otherSkip in reader/detect_doubts.go, doubt in
 //     reader/guess.go. The notes: noteColumns in planner/doubts.go.
@@ -69,7 +69,7 @@
 //   - Are two names equal? Equal in internal/sqlname/sqlname.go.
 //   - May a query's tables be divided in this way? Check in planner/bound/check.go.
 //   - Which columns does a query read? Uses in planner/bound/uses.go.
-//   - What is fetched of remote Parquet? Selection in planner/bound/scans.go, mayMatch in excerpt/prune.go.
+//   - Which parts of a remote Parquet file are fetched? Selection in planner/bound/scans.go, mayMatch in excerpt/prune.go.
 //   - Which field of a Delta or Iceberg table's file is a column? findField and widens in source/mapping.go.
 //   - How are deleted rows left out? storedRows in source/snapshot_read.go, renumbered in excerpt/lake.go, and
 //     notDeleted in processors/sql/lake.go.
@@ -87,19 +87,19 @@
 //   - Does a rewritten query mean the same? Same in planner/bound/meaning.go.
 //   - May a condition be applied before a join, or skip files? Conditions in planner/bound/conditions.go.
 //   - Which SELECT is split into partials and a merge? findSpot in planner/derive/spot.go.
-//   - Which way is taken, and which subqueries run first? ways in planner/derive/choose.go,
+//   - Which plan is chosen, and which subqueries run first? ways in planner/derive/choose.go,
 //     storeSubqueries in planner/derive/subqueries.go.
 //   - Is a query exchanged, split, or one batch? addDerived in planner/query.go.
 //   - Which files does a query name, and which table becomes the source? resolve in planner/catalog/catalog.go,
 //     chooseSource in planner/tables.go.
 //   - Which options of read_csv are known? optionsOf in planner/catalog/readers.go.
-//   - How are macros and views put in place? expand in planner/script/expand.go.
+//   - How are macros and views expanded? expand in planner/script/expand.go.
 //   - What is in a keyed output's index, and which frames does a batch read? writeIndex in
 //     exchange/index.go, segments in exchange/keyed.go.
 //   - Where does a range of sort keys end? newQuantiles in exchange/bounds.go.
 //   - Which batches divide a frequent key? hashes.divide in exchange/bounds.go.
 //   - Is a query's table loaded, or read at each scan? openTables in processors/sql/tables.go.
-//   - How many rows does DuckDB expect of a batch? batchRows in processors/sql/estimate.go.
+//   - How many rows does DuckDB expect in a batch? batchRows in processors/sql/estimate.go.
 //   - What does a stage of a job file read? newGraph in planner/graph.go.
 //   - Which stages may an incremental job have? cover and addIncremental in planner/carry.go.
 //   - Do the totals of earlier runs fit this one? continueState in planner/carry_state.go.
@@ -128,13 +128,13 @@
 //   - How many slots does a stream want? Learn in stream/pace/slots.go.
 //   - Is a stream's failed call an outage or a bad record? judge in stream/queue/outage.go, endHopelessWait in
 //     stream/outage.go.
-//   - When is a loss told? tally in stream/losses.go.
+//   - When is a loss reported? tally in stream/losses.go.
 //   - Can a stream keep its state with other types? fits in stream/retype.go.
 //   - What does a stream replay? catchUp in stream/replay.go.
-//   - When does a stream take a changed table? tablesReady in stream/tables.go.
+//   - When does a stream reload a changed table? tablesReady in stream/tables.go.
 //   - How does a slice reach another slot? employ in stream/remote.go, and serve in stream/serve.go.
 //   - When is an epoch committed to a folder or a bucket? commitManifest in sink/epochs.go.
-//   - Has a Delta or Iceberg table taken a commit? outcome in sink/table/claim.go.
+//   - Has a Delta or Iceberg table accepted a commit? outcome in sink/table/claim.go.
 //   - Which files does such a commit replace, and which may a discarded job remove? chooseReplaced in
 //     sink/table/replace.go, Discard in sink/table/commit.go.
 //   - Which types does a new table get? storedTypes in sink/table/columns.go.

@@ -19,14 +19,15 @@ type Row struct {
 
 	// Extensions name the format's files, in lower case. Messages suggest the first.
 	Extensions []string
-	// Magic begins the format's files, and overrules their names; "" if there is none.
+	// Magic is the bytes that begin the format's files, or "" if there are none. It takes precedence over a file's
+	// name.
 	Magic string
 	// Begins recognizes the first bytes of a file that lacks Magic; may be nil.
 	Begins func(start []byte) bool
 	// Functions are the table functions with which SQL names such files. Messages suggest the first.
 	Functions []string
 
-	// Text is split at any byte. It can be followed, given inline, and printed by a stream. Other
+	// Text means that the format can be split at any byte, followed, given inline, and printed by a stream. Other
 	// formats are split by row numbers.
 	Text bool
 	// Types says where the columns and their types come from.
@@ -39,11 +40,12 @@ type Row struct {
 	// piece of a result. A result in another format has one writer.
 	Piped bool
 
-	// InputOnly means that no encoder writes the format. The format files has a step of its own, for folders.
+	// InputOnly means that no encoder writes the format. The format "files" has no encoder either; a special step
+	// writes it to folders.
 	InputOnly bool
 	// Metadata means that a file can hold keys and values beside its records.
 	Metadata bool
-	// PartExtension ends the names of the files in an output folder. Add sets the first extension by default.
+	// PartExtension is the extension of the files in an output folder. Add defaults it to the first of Extensions.
 	PartExtension string
 }
 
@@ -93,7 +95,7 @@ var rows = []*Row{
 var media = strings.Fields(`.jpg .jpeg .png .gif .bmp .tif .tiff .webp .heic .avif .ppm .pgm
 	.wav .mp3 .flac .ogg .opus .m4a .aac .mp4 .mov .avi .mkv .webm .pdf`)
 
-// IsMedia reports whether files with an extension have the format files by default.
+// IsMedia reports whether files with an extension are read in the format "files" by default.
 func IsMedia(extension string) bool { return slices.Contains(media, strings.ToLower(extension)) }
 
 // isArrowStream recognizes the start of an IPC stream: a continuation mark, and a length that is a
@@ -109,8 +111,8 @@ var (
 	unlinked = &Row{Title: "an unknown format", Types: Stored}
 )
 
-// Add adds the row of a format that a codec converts to and from Arrow. Only format.Register calls it.
-// It panics if the row claims more than a codec can do, because clients check jobs without the row.
+// Add adds the row of a format that a codec converts to and from Arrow. Only format.Register calls it. Clients
+// check jobs without the added rows, so Add panics if a row claims abilities that such a client would not assume.
 func Add(r Row) {
 	needsEngine := r.Text || r.Piped || r.Scanned
 	if Of(r.ID) != unlinked || r.Types != Stored || needsEngine {

@@ -96,11 +96,11 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 }
 
 // AdvertisedAddresses returns the "host:port" addresses of a server that listens on bind, best
-// first. Bind must have the actual port, not 0.
+// first. The address bind must have the actual port, not 0.
 //
 // The first host is AdvertisedHost. If the server listens on both IPv4 and IPv6, a routable
-// address of the other family follows, for peers that have only that family. The port is that
-// of advertise if it has one, and otherwise that of bind.
+// address of the other family follows, for peers that have only that family. The port comes
+// from advertise if it has one, and otherwise from bind.
 func AdvertisedAddresses(ctx context.Context, advertise, bind string) ([]string, error) {
 	hosts, err := advertisedHosts(ctx, advertise, bind, ownAddresses())
 	if err != nil {

@@ -33,7 +33,7 @@ type Config struct {
 	// KeyFile is the path of the cluster's key file. Without it, gossip is neither encrypted nor
 	// authenticated.
 	KeyFile string
-	// ReadKeys replaces an empty KeyFile for keys that are in memory; may be nil.
+	// ReadKeys supplies keys from memory if KeyFile is empty. It may be nil.
 	ReadKeys func() ([]byte, error)
 	// SameUser refuses TCP connections with other Unix users, so their members can't join. Only keys protect
 	// UDP, because any user can forge the source of a packet.

@@ -217,8 +217,8 @@ func (g *Gossip) Watch(f func(Member)) { g.table.watch(f) }
 // Addr returns this member's advertised gossip address as "host:port".
 func (g *Gossip) Addr() string { return g.own[0].String() }
 
-// Lead announces that this coordinator leads a log in a term. Term 0 announces that it
-// isn't. Lead doesn't wait for other members to learn it.
+// Lead announces that this coordinator leads a log in a term. Term 0 announces that it is not the leader. Lead
+// doesn't wait for other members to learn this.
 func (g *Gossip) Lead(term uint64, log LogName) {
 	meta, err := encodeMeta(g.config.member(term, log))
 	if err != nil {

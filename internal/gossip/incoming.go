@@ -57,8 +57,8 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 	}
 }
 
-// isSameUser checks an accepted connection. It logs only a known other user: a coordinator's probe closes its
-// connection at once, and then has no user.
+// isSameUser reports whether an accepted connection comes from the same Unix user. It logs a rejection only if the
+// other user is known, because a coordinator's probe closes its connection at once, and then no user can be found.
 func isSameUser(c net.Conn, log *slog.Logger, limit *connlimit.LogLimit) bool {
 	err := sameuser.Check(c)
 	if errors.Is(err, sameuser.ErrOther) {

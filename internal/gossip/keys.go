@@ -55,7 +55,7 @@ func parseKeys(text []byte) ([][]byte, error) {
 	return keys, nil
 }
 
-// parseKey decodes one key. The error omits the line, which may be almost a secret key.
+// parseKey decodes one key. The error doesn't quote the line, which may be a slightly damaged secret key.
 func parseKey(line string) ([]byte, error) {
 	if key, err := hex.DecodeString(line); err == nil && memberlist.ValidateKey(key) == nil {
 		return key, nil

@@ -11,11 +11,10 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Memberlist's API reports joins and leaves. It doesn't expose suspicions, or whether a member
-// left or died. The list that it sends to a joining member has both. So each member runs a
-// second memberlist, the listReader, which joins it over an in-process pipe to get that list.
-// The reader has left before its first join, and memberlist ignores an unknown member that has
-// left, so the reader never appears in the cluster.
+// Memberlist's API reports joins and leaves. It doesn't expose suspicions, or whether a member left or died. But
+// the list that it sends to a joining member has this information. So each member runs a second memberlist, the
+// listReader, which joins the first over an in-process pipe to get that list. The reader is marked as left before
+// its first join. Memberlist ignores an unknown member that has left, so the reader never appears in the cluster.
 
 // fromPipe appears in memberlist's log lines about the listReader's connections.
 const fromPipe = "from=pipe"

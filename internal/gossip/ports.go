@@ -65,7 +65,7 @@ func (p *Ports) Files() ([]*os.File, error) {
 	return []*os.File{tcp, udp}, errors.Join(tcpErr, udpErr)
 }
 
-// Inherit undoes Files, and closes the files.
+// Inherit rebuilds Ports from the result of Files, and closes the files.
 func Inherit(files []*os.File) (*Ports, error) {
 	defer files[0].Close()
 	defer files[1].Close()

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/sameuser"
 )
 
-// transport is memberlist's access to the network. Unlike memberlist's own, it works on open ports,
-// limits incoming connections, and closes outgoing ones when ctx ends.
+// transport is memberlist's access to the network. Unlike memberlist's default transport, it uses ports that are
+// already open, limits incoming connections, and closes outgoing connections when ctx ends.
 type transport struct {
 	ports    *Ports
 	sameUser bool // see Config.SameUser
@@ -87,12 +87,12 @@ func (t *transport) WriteTo(packet []byte, address string) (time.Time, error) {
 	return time.Now(), err
 }
 
-// WriteToAddress is WriteTo.
+// WriteToAddress calls WriteTo.
 func (t *transport) WriteToAddress(packet []byte, a memberlist.Address) (time.Time, error) {
 	return t.WriteTo(packet, a.Addr)
 }
 
-// DialTimeout is DialAddressTimeout.
+// DialTimeout calls DialAddressTimeout.
 func (t *transport) DialTimeout(address string, timeout time.Duration) (net.Conn, error) {
 	return t.DialAddressTimeout(memberlist.Address{Addr: address}, timeout)
 }

@@ -1,6 +1,6 @@
 // Package holder keeps a worker's keyed outputs on its own disk, serves them to the workers that read them, and
-// fetches those of other workers. It decides when an output goes to the store instead. The coordinator decides
-// which outputs may stay, who may read them, and what follows a loss.
+// fetches the outputs of other workers. It decides when an output goes to the store instead. The coordinator
+// decides which outputs may stay, who may read them, and what happens when one is lost.
 package holder
 
 import (
@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	// pauseFor is how long a worker writes its outputs to the store, after it could not be reached or had no room.
+	// pauseFor is how long a worker writes its outputs to the store after it was unreachable or ran out of room.
 	pauseFor = 10 * time.Minute
 	// uploads is how many outputs are moved to the store at once.
 	uploads = 4
@@ -37,15 +37,16 @@ type Config struct {
 	Worker string
 	// Store is the cluster's store.
 	Store store.Store
-	// Folder gets the outputs, which may have MaxBytes together. They also leave as many bytes free as they take,
-	// because their readers need room to sort.
+	// Folder holds the outputs, and MaxBytes limits their total size. The outputs also must leave as many bytes
+	// free on the disk as they take, because their readers need room to sort.
 	Folder   string
 	MaxBytes int64
 	// Free returns the free bytes of the folder's disk.
 	Free func() int64
-	// Wanted reports whether holding saves traffic, because the store is behind the coordinator.
+	// Wanted reports whether holding outputs saves traffic, which it does if the store is reached through the
+	// coordinator.
 	Wanted func() bool
-	// CheckReader asks the coordinator.
+	// CheckReader asks the coordinator whether a worker may read an output.
 	CheckReader remote.CheckReader
 	// Changed is called when the answer of Holds may have changed.
 	Changed func()
@@ -58,7 +59,7 @@ type Holder struct {
 
 	mu        sync.Mutex
 	files     map[string]*file // by the object's name, including unfinished files
-	bytes     int64            // of the files
+	bytes     int64            // the total size of the files
 	port      *port            // nil while there is no file
 	jobs      map[uint64]*job
 	leaving   bool
@@ -68,7 +69,7 @@ type Holder struct {
 // file is an output on the worker's disk.
 type file struct {
 	object string
-	lease  *workpb.LeaseProof // of its attempt; it allows the upload
+	lease  *workpb.LeaseProof // the writing attempt's lease, which authorizes the upload
 	path   string
 	bytes  int64
 	whole  bool
@@ -107,8 +108,8 @@ func (h *Holder) mayKeep(object string) bool {
 	return !h.leaving && !h.job(output.JobOf(object)).handedOver
 }
 
-// create writes an output to the disk, and returns the address at which it is served. If the output can't stay,
-// it goes to the store, and the address is empty.
+// create writes an output to the disk, and returns the address at which it is served. If the output can't stay on
+// the disk, it goes to the store, and the address is empty.
 func (h *Holder) create(ctx context.Context, object string, content io.Reader) (address string, err error) {
 	f, disk, address := h.add(object, remote.LeaseOf(ctx))
 	if f == nil {
@@ -139,7 +140,7 @@ func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os
 		return nil, nil, ""
 	}
 	disk, err := os.CreateTemp(h.config.Folder, "held-")
-	if err != nil { // the attempt reports a broken folder, if it needs one
+	if err != nil { // if the attempt needs the broken folder, it reports the error itself
 		return nil, nil, ""
 	}
 	if h.port == nil {
@@ -185,7 +186,7 @@ func (h *Holder) reserve(f *file, n int) bool {
 	return h.bytes <= most
 }
 
-// keep lets readers have a file, unless a hand-over has begun while it was written.
+// keep makes a finished file available to readers, unless a hand-over began while it was written.
 func (h *Holder) keep(f *file) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -248,21 +249,21 @@ func (h *Holder) wholeFiles(job uint64) (list []*file) {
 	return list
 }
 
-// HandOver moves a job's outputs to the store, because another worker can't reach this one. The job's later
-// outputs go there too, and for a while those of other jobs.
+// HandOver moves a job's outputs to the store, because another worker can't reach this worker. The job's later
+// outputs go to the store too. So do the outputs of other jobs, for a while.
 func (h *Holder) HandOver(ctx context.Context, job uint64) {
 	h.mu.Lock()
 	h.job(job).handedOver = true
 	files := h.wholeFiles(job)
-	if len(files) > 0 { // otherwise they were lost with the worker's previous process
+	if len(files) > 0 { // no files means that they were lost with the worker's previous process
 		h.holdAgain = time.Now().Add(pauseFor)
 	}
 	h.mu.Unlock()
 	h.move(ctx, files)
 }
 
-// MakeRoom moves all outputs to the store, because the disk is full. For a while, later ones go there too. It reports
-// whether there were any.
+// MakeRoom moves all outputs to the store, because the disk is full. For a while, new outputs go there too. It
+// reports whether there were any outputs to move.
 func (h *Holder) MakeRoom(ctx context.Context) bool {
 	h.mu.Lock()
 	files := h.wholeFiles(0)
@@ -282,7 +283,8 @@ func (h *Holder) Leave(ctx context.Context) {
 	h.move(ctx, files)
 }
 
-// move uploads files, and reports whether all have left the disk. Each is served until the store has it.
+// move uploads files, and reports whether all have left the disk. Each file is still served until the store has
+// it.
 func (h *Holder) move(ctx context.Context, files []*file) bool {
 	var group errgroup.Group
 	group.SetLimit(uploads)

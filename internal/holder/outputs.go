@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Outputs is the store for the inputs and the output of one attempt. It reads from their holders, and may keep
-// the attempt's own output.
+// Outputs is the store for the inputs and the output of one attempt. It reads the inputs from the workers that
+// hold them, and may keep the attempt's own output on this worker.
 type Outputs struct {
 	store.Store
 	holder  *Holder
@@ -23,7 +23,7 @@ type Outputs struct {
 	inputs  map[string]*workpb.Holder // by the object's name
 	peers   map[string]*peer          // by the holder's address
 	missed  atomic.Pointer[workpb.Holder]
-	address string // at which the attempt's output is served; empty if that is in the store
+	address string // where the attempt's output is served; empty if it is in the store
 }
 
 // For returns the store for a lease, and begins to connect to the holders of its inputs. It returns nil if the
@@ -42,7 +42,7 @@ func (h *Holder) For(lease *workpb.Lease) *Outputs {
 	return o
 }
 
-// heldInputs returns the holder of each of a lease's objects that has one.
+// heldInputs maps each of a lease's input objects that a worker holds to its holder.
 func heldInputs(lease *workpb.Lease) (held map[string]*workpb.Holder) {
 	note := func(outputs []*workpb.Output) {
 		for _, o := range outputs {
@@ -78,10 +78,10 @@ func (o *Outputs) Create(ctx context.Context, name string, content io.Reader) (e
 // Delete removes the attempt's output.
 func (o *Outputs) Delete(ctx context.Context, name string) error {
 	o.holder.Drop(name)
-	return o.Store.Delete(ctx, name) // it may have been moved there
+	return o.Store.Delete(ctx, name) // the output may have been moved to the store
 }
 
-// Mark names this worker as the holder of the attempt's finished output, if it is.
+// Mark names this worker as the holder of the attempt's finished output, if the output stayed on this worker.
 func (o *Outputs) Mark(finished *workpb.Output) {
 	if o.address != "" && finished.GetObject() != "" {
 		finished.Holder = &workpb.Holder{Address: o.address}
@@ -139,7 +139,7 @@ func (r *reader) turnToStore(cause error) error {
 		return err
 	}
 	stored, err := r.outputs.Store.Read(r.ctx, r.object, r.offset, r.left)
-	if errors.Is(err, store.ErrMissing) { // which callers would take for damage
+	if errors.Is(err, store.ErrMissing) { // hide ErrMissing, which callers would mistake for damage
 		from := r.outputs.inputs[r.object]
 		if r.outputs.missed.CompareAndSwap(nil, from) {
 			r.outputs.holder.config.Logger.Info("an output can't be fetched", "holder", from.GetWorker(), "address", from.GetAddress(), "error", cause)
@@ -158,15 +158,16 @@ func (r *reader) turnToStore(cause error) error {
 
 func (r *reader) Close() error { return r.from.Close() }
 
-// NoteDamage counts a damaged object as missing, if it was written to a worker. The store is not at fault then.
+// NoteDamage treats a damaged object as missing if a worker held it, because then the store is not at fault.
 func (o *Outputs) NoteDamage(object string) {
 	if from := o.inputs[object]; from != nil && o.missed.CompareAndSwap(nil, from) {
 		o.holder.config.Logger.Warn("an output is damaged: check its holder's disk", "holder", from.GetWorker(), "object", object)
 	}
 }
 
-// Unreachable returns Outcome.unreachable_holders, or nil if no output was missing. A read's error may pass
-// through DuckDB, which rewords it. The list has all holders that have failed, so that the job waits only once.
+// Unreachable returns the value of Outcome.unreachable_holders, or nil if no output was missing. Callers can't
+// rely on a read's error, because DuckDB may reword it. The list has all holders that have failed, so that the job
+// waits only once.
 func (o *Outputs) Unreachable(ctx context.Context) []string {
 	missed := o.missed.Load()
 	if missed == nil {

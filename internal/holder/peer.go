@@ -21,21 +21,22 @@ import (
 )
 
 const (
-	// connectWithin is how long a firewall that drops packets holds up a job.
+	// connectWithin is the timeout for connecting. It limits how long a firewall that drops packets can delay a
+	// job.
 	connectWithin = 5 * time.Second
-	// A holder from which no byte has arrived for pingAfter gets a ping. If none arrives for another
-	// pingAnswer, it is taken for frozen.
+	// A holder gets a ping if no byte has arrived from it for pingAfter. If nothing arrives for another
+	// pingAnswer, the holder counts as frozen.
 	pingAfter, pingAnswer = 10 * time.Second, 10 * time.Second
 )
 
 // peer is a job's connection to another holder.
 type peer struct {
-	conn    *grpc.ClientConn // nil if this worker can't connect to any
+	conn    *grpc.ClientConn // nil if this worker can't connect to other holders
 	isLocal bool
 	failed  atomic.Bool // the job's later reads go to the store
 }
 
-// peer returns a job's connection to an address, which begins to connect if it is new.
+// peer returns a job's connection to an address. A new connection starts to connect at once.
 func (h *Holder) peer(job uint64, address string) *peer {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -45,7 +46,8 @@ func (h *Holder) peer(job uint64, address string) *peer {
 	}
 	p := &peer{isLocal: identity.IsLocal(address)}
 	if peers[address] = p; h.config.Client != nil {
-		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client), // after an error, it is nil
+		// After an error, p.conn is nil.
+		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client),
 			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
 			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingAnswer}))
@@ -83,7 +85,7 @@ func (p *peer) open(ctx context.Context, object string, offset, length int64) (i
 		request.Length = &length
 	}
 	if p.isLocal {
-		ctx = linkwait.With(ctx, new(linkwait.Meter)) // no link holds the attempt up
+		ctx = linkwait.With(ctx, new(linkwait.Meter)) // a local read doesn't count as waiting for a link
 	}
 	d := &download{peer: p}
 	d.ctx, d.cancel = context.WithCancel(ctx)

@@ -48,7 +48,7 @@ func CheckPort(setting string) error {
 	return nil
 }
 
-// Address returns Network.Listen for a host and a checked setting.
+// Address returns Network.Listen for a host and a port setting that has passed CheckPort.
 func Address(host, setting string) string {
 	if setting == NoPort {
 		return ""
@@ -63,16 +63,17 @@ func Secured(listen string, keys *identity.Keeper) Network {
 
 const (
 	maxHandshakes = 1_024
-	// maxReads limits the open reads of one connection. Further ones wait at the reader.
+	// maxReads limits the open reads of one connection. Further reads wait on the reader's side.
 	maxReads = 64
 	// maxRequestBytes leaves room for an object's name and a lease.
 	maxRequestBytes = 16 << 10
-	// allowedFor is how long the coordinator's answer about a reader holds. A ban takes effect after it.
+	// allowedFor is how long the coordinator's answer about a reader is cached. A ban takes effect after this
+	// time.
 	allowedFor = time.Minute
 )
 
-// askWithin limits the wait for that answer, and allows for a new leader. Readers have no limit of their own
-// while the holder answers their pings. Tests shorten it.
+// askWithin limits the wait for the coordinator's answer about a reader, and is long enough for a failover.
+// Readers have no timeout of their own as long as the holder answers their pings. Tests shorten it.
 var askWithin = 20 * time.Second
 
 // port serves the outputs to other workers.
@@ -101,7 +102,7 @@ func (h *Holder) openPort() (*port, error) {
 	return p, nil
 }
 
-// close frees the port at once. Stop may wait for a handshake.
+// close frees the port at once. It stops the server in the background, because Stop may wait for a handshake.
 func (p *port) close() {
 	p.listener.Close()
 	go p.server.Stop()

@@ -47,7 +47,7 @@ func (b *Bans) Check(p Peer) error {
 
 func (b *Bans) check(p Peer) error {
 	if slices.Equal(p.Roles, []Role{Coordinator}) {
-		return nil // a standby that can't reach the leader would depose it
+		return nil // never ban a coordinator: a standby that can't reach the leader would depose it
 	}
 	for _, name := range p.Names() {
 		if _, banned := slices.BinarySearch(b.names, name); banned {

@@ -45,7 +45,7 @@ func (a afterHandshake) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthI
 	return c, info, err
 }
 
-// A ban closes a connection without a reason. The client must connect again to learn it.
+// A ban closes a connection without giving a reason. The client must reconnect to learn the reason.
 func TestClientLearnsOfABanThatClosesItsFirstConnection(t *testing.T) {
 	for _, moment := range []string{"after the handshake", "during the call"} {
 		t.Run(moment, func(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 // Content is the content of an Own's files, by name. It includes private keys, and is never modified.
 type Content map[string][]byte
 
-// Content returns the first content of an Own in memory. It fails if the token has expired.
+// Content returns the initial content for OwnInMemory. It fails if the token has expired.
 func (t *Token) Content() (Content, error) {
 	if err := t.checkExpiry(time.Now()); err != nil {
 		return nil, err

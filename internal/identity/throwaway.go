@@ -31,7 +31,7 @@ func (t *Throwaway) IssueWorker(name string) (Content, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.Subject.CommonName = name // it names no file, so it needs no check
+	c.Subject.CommonName = name // the name is not used for a file, so it needs no check
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, err

@@ -162,7 +162,8 @@ func (t *Token) signed(c *x509.Certificate) bool {
 	})
 }
 
-// predates reports whether the token's fleet issued a certificate, no earlier than the token.
+// predates reports whether the token's cluster issued certificate c, and did so no earlier than it issued the
+// token.
 func (t *Token) predates(c *x509.Certificate) bool {
 	return t.signed(c) && !c.NotBefore.Before(t.cert.Leaf.NotBefore)
 }

@@ -84,7 +84,7 @@ func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, at
 	}
 }
 
-// Relay logs another worker's entry, in a store that asks for no lease.
+// Relay logs an entry of another worker. It works only with a store that requires no lease.
 func (w *Writer) Relay(job uint64, e *pb.LogEntry) {
 	w.append(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
 }
@@ -214,9 +214,9 @@ func (w *Writer) write(c *jobLog) {
 	})
 }
 
-// lose replaces a page that was not stored by a notice, with the time and the batch of the page's
-// first entry. The notice is retried until the job ends, and gets one try after that. A page without
-// text has only an earlier notice. The caller holds mu.
+// lose replaces a page that could not be stored with a notice. The notice has the time and the batch of the page's
+// first entry. It is retried until the job ends, and once more after that. If hasText is false, the page held only
+// an earlier notice. The caller holds mu.
 func (w *Writer) lose(c *jobLog, first *pb.LogEntry, hasText bool, err error) {
 	if hasText {
 		w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)

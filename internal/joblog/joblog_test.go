@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// said is what a store has of a job's programs, and in how many objects.
+// said returns the text of a job's log in a store, and the number of objects that hold it.
 func said(t *testing.T, in store.Store, job uint64) (text string, objects int) {
 	t.Helper()
 	var all strings.Builder
@@ -44,7 +44,7 @@ func said(t *testing.T, in store.Store, job uint64) (text string, objects int) {
 	return all.String(), objects
 }
 
-// What programs say is there soon, all of it, in few objects.
+// All output of programs reaches the store soon, in few objects.
 func TestWhatProgramsSay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := store.NewMemory()
@@ -76,7 +76,7 @@ func TestWhatProgramsSay(t *testing.T) {
 	})
 }
 
-// Who speaks without end is cut off, and that is said.
+// Endless output is truncated, and the log says so.
 func TestWhoSpeaksTooMuch(t *testing.T) {
 	in := store.NewMemory()
 	b := New("w1", in, slog.New(slog.DiscardHandler))

@@ -25,14 +25,14 @@ func StartsOver(spec *pb.JobSpec) bool {
 	return spec.GetStartOver() || IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE
 }
 
-// SameBookmark reports whether two jobs of one user seem to share a bookmark. The answer only saves work: it
-// misses an output that has moved, and then the commit refuses one of the jobs.
+// SameBookmark reports whether two jobs of one user seem to share a bookmark. It is only an optimization: it
+// doesn't notice an output that has moved, and in that case the commit refuses one of the jobs.
 func SameBookmark(a, b *workpb.JobIdentity) bool {
 	return a.GetBookmark() != 0 && a.GetBookmark() == b.GetBookmark()
 }
 
-// Continues reports whether a new job first retries an earlier one that has failed with finished batches. That is
-// of no use if the new job replaces the output, or if the earlier result has lost its client.
+// Continues reports whether a new job should first retry an earlier job that failed after finishing some batches.
+// That is pointless if the new job replaces the output, or if the earlier job's result was meant for a client.
 func Continues(earlier, job *workpb.JobIdentity) bool {
 	adds := job.GetIncremental() && job.GetOutput() != 0 && !job.GetOverwrites()
 	return adds && SameBookmark(earlier, job) && len(Compare(earlier, job)) == 0

@@ -10,7 +10,8 @@ func SharesProcess(step *workpb.PythonStep) bool {
 	return step.GetAsync() || step.GetOptions().GetThreads()
 }
 
-// CallRetries returns how often a failed call is repeated, for a job's `retries`. IsRun means that it runs a program.
+// CallRetries returns how often a failed call is retried, given a job's `retries`. The argument isRun is true if
+// the call runs a program.
 func CallRetries(retries *uint32, isRun bool) uint32 {
 	switch {
 	case retries != nil:

@@ -282,7 +282,7 @@ func (c *checker) streaming(spec *pb.JobSpec) {
 	}
 }
 
-// fitsTopic reports whether the messages that some stages send to a topic can have a format.
+// fitsTopic reports whether the given stages can produce a topic's messages in the given format.
 func fitsTopic(format pb.Format, stages []*pb.Stage) bool {
 	if format == pb.Format_FORMAT_UNSPECIFIED || format == pb.Format_FORMAT_JSON || len(stages) == 0 {
 		return true

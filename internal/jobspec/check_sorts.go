@@ -15,7 +15,7 @@ func (c *checker) partitionedOutputs(spec *pb.JobSpec) {
 	const field = "sink.files.partition_by"
 	files := spec.GetSink().GetFiles()
 	columns := files.GetPartitionBy()
-	if len(columns) == 0 || len(columns) > maxPartitionColumns { // too many are a fault already
+	if len(columns) == 0 || len(columns) > maxPartitionColumns { // too many columns are reported elsewhere
 		return
 	}
 	for _, other := range []presence{{"sink.files.single", files.GetSingle()}, {"sink.files.name", files.GetName() != ""}} {
@@ -34,8 +34,8 @@ func (c *checker) partitionedOutputs(spec *pb.JobSpec) {
 	}
 }
 
-// validInFolderName reports whether readers find a column in the name of a folder. They don't unescape the
-// column's name, they skip hidden folders, and `filename` is their own column.
+// validInFolderName reports whether readers can recognize a column in a folder's name. Readers don't unescape the
+// column's name, skip hidden folders, and reserve the column `filename`.
 func validInFolderName(column string) bool {
 	return !strings.ContainsAny(column, `/\=%?`) && !strings.ContainsFunc(column, unicode.IsControl) &&
 		column[0] != '_' && column[0] != '.' && !sqlname.Equal(column, "filename")

@@ -16,8 +16,8 @@ const ResultPrefix = "job:"
 // IsResult reports whether an input path stands for the result of an earlier job.
 func IsResult(path string) bool { return strings.HasPrefix(path, ResultPrefix) }
 
-// CheckSubmitted is Check for a job as a coordinator receives it. By then, the command line has applied its
-// flags, and replaced the inputs that only it can read.
+// CheckSubmitted is like Check, but for a job as a coordinator receives it. By then, the command line has applied
+// its flags, and replaced the inputs that only it can read.
 func CheckSubmitted(spec *pb.JobSpec) Faults {
 	c := &checker{faults: append(Check(spec), CheckOperators("stages", spec.GetStages())...)}
 	c.bookmark(spec)

@@ -6,7 +6,8 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// TableFormat returns Delta or Iceberg if a sink says that it is such a table. A folder may be one without that.
+// TableFormat returns Delta or Iceberg if a sink explicitly names such a table. A folder may also be a table
+// although the sink doesn't say so.
 func TableFormat(to *pb.Sink) pb.Format {
 	switch {
 	case location.IsCatalog(to.GetFiles().GetFolder()):
@@ -17,8 +18,8 @@ func TableFormat(to *pb.Sink) pb.Format {
 	return pb.Format_FORMAT_UNSPECIFIED
 }
 
-// TableConflict returns the field of a job that an output table of a format can't have, with the problem and the
-// remedy. The field is "" if there is none.
+// TableConflict returns the field of a job that conflicts with an output table of the given format, together with
+// the problem and the remedy. The field is "" if there is no conflict.
 func TableConflict(spec *pb.JobSpec, table pb.Format) (field, problem, remedy string) {
 	to, files, title := spec.GetSink(), spec.GetSink().GetFiles(), formats.Of(table).Title
 	replaces := IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE || IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS

@@ -52,22 +52,23 @@ func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 	return id
 }
 
-// SetOutputFile adds the file to an identity into which the client writes the result. The path is absolute.
+// SetOutputFile records in an identity the file to which the client writes the result. The path must be absolute.
 func SetOutputFile(id *workpb.JobIdentity, path string) {
 	id.Output, id.Overwrites = hash(realPath(filepath.Clean(path))), true
 	id.Fields["output"] = id.Output
 }
 
-// Compare returns the options in which a job differs from an earlier one. Without any, it is the same job.
+// Compare returns the options in which a job differs from an earlier job. If there are none, the two are the same
+// job.
 func Compare(earlier, job *workpb.JobIdentity) []string {
 	return slices.DeleteFunc(differing(earlier.GetFields(), job.GetFields()), func(path string) bool {
 		return path == "time_zone" && job.GetLocalTimeZone()
 	})
 }
 
-// Supersedes reports whether a retry of a job is stale, because another job has committed a result since the
-// job was submitted or last committed. Later means that the other job was submitted later, and committed
-// means that the job has a result in its output.
+// Supersedes reports whether other makes a retry of job stale. The other job has committed a result since job was
+// submitted or last committed. The argument later means that other was submitted after job. The argument committed
+// means that job already has a result in its output.
 func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
 	if SameBookmark(other, job) { // a later run reads an unfinished job's input, but not the records that were set aside
 		return later && (other.GetStartsOver() || !committed)
@@ -82,7 +83,7 @@ func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
 	return hasRowsOf(job, other) && hasRowsOf(other, job)
 }
 
-// hasRowsOf reports whether a job has all options of another that decide on its rows.
+// hasRowsOf reports whether job has the same value for each option of other that affects the result's rows.
 func hasRowsOf(job, other *workpb.JobIdentity) bool {
 	for path, sum := range other.GetFields() {
 		decidesRows := path != "time_zone" && !strings.HasPrefix(path, "sink.") && !strings.HasPrefix(path, "batch.")
@@ -143,8 +144,9 @@ func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) boo
 	return sums
 }
 
-// entryOf returns an option's entry in an identity. All tables share one, and so do all later stages, which
-// bounds its size. A sum of hashes is easy to forge, so an identity must not decide on access.
+// entryOf returns the key under which an identity stores an option. To bound the identity's size, all tables share
+// one key, and so do all stages after the first five. The hashes under one key are summed, which is easy to forge,
+// so an identity must not be used for access control.
 func entryOf(path string) string {
 	const namedStages = "01234"
 	if strings.HasPrefix(path, "table_options.") {

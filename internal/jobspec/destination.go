@@ -15,8 +15,8 @@ const (
 	webhookName = "the webhook" // its address may be a secret
 )
 
-// Destination names a sink's folder, table, topic or webhook in messages and summaries. It is empty if the
-// result goes to the client.
+// Destination returns the name of a sink's folder, table, topic or webhook, for use in messages and summaries. It
+// is empty if the result goes to the client.
 func Destination(to *pb.Sink) string {
 	switch {
 	case to.GetPostgres() != nil:

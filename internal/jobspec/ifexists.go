@@ -14,7 +14,7 @@ func IfExistsOf(to *pb.Sink) pb.IfExists {
 	return cmp.Or(to.GetFiles().GetIfExists(), to.GetPostgres().GetIfExists())
 }
 
-// ifExists refuses the ways to replace data that a job's output doesn't have.
+// ifExists refuses values of if_exists that the job or its output doesn't support.
 func (c *checker) ifExists(spec *pb.JobSpec) {
 	to, at := spec.GetSink(), "sink.files.if_exists"
 	if to.GetFiles() == nil {

@@ -17,7 +17,7 @@ import (
 // MaxJobFileBytes is the maximum size of a job file.
 const MaxJobFileBytes = 8 << 20
 
-// maxFileFaults limits the faults that ParseJob reports. More usually share one cause.
+// maxFileFaults limits the faults that ParseJob reports. A longer list usually has a single cause.
 const maxFileFaults = 100
 
 // ParseJob parses and checks a job file in YAML or JSON. It has the fields of JobSpec.

@@ -41,7 +41,7 @@ const (
 	MinWeight            = 0.001
 	MaxWeight            = 1000
 	MaxDelay             = 30 * 24 * time.Hour
-	DefaultFileBytes     = 256 << 20 // of a record in the format files
+	DefaultFileBytes     = 256 << 20 // the size limit of a record in the format "files"
 	DefaultRecordBytes   = 16 << 20
 	DefaultRetries       = 3
 	MaxPathBytes         = 4096

@@ -63,7 +63,7 @@ func Choices(field protoreflect.FieldDescriptor) []string {
 	case message == "CommandOptions" && field.Enum().Name() == "Format":
 		return formats.Names(formats.Piped)
 	case message == "Sink", message == "FileSink":
-		inputOnly := []string{"avro", "bzip2", "xz"} // by name, because a client may lack the row of a format
+		inputOnly := []string{"avro", "bzip2", "xz"} // compared by name, because a client may not know a format's row
 		return slices.DeleteFunc(ShortNames(field.Enum()), func(name string) bool { return slices.Contains(inputOnly, name) })
 	}
 	return ShortNames(field.Enum())
@@ -97,8 +97,8 @@ func DidYouMean(given string, known []string, fallback string) string {
 	return `did you mean "` + best + `"?`
 }
 
-// isOtherWord reports whether a name that is similar to a known one is probably another word, as rate
-// is for late. People rarely mistype the first letter, and in a short word that letter is a large part.
+// isOtherWord reports whether a name that resembles a known name is probably a different word, such as "rate" and
+// "late". People rarely mistype the first letter, and in a short word that letter makes a big difference.
 func isOtherWord(typed, known string) bool {
 	const shortWord = 5
 	return len(typed) <= shortWord && (known == "" || !strings.HasPrefix(typed, known[:1]))

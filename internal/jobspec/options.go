@@ -52,7 +52,7 @@ func (s site) enter(m protoreflect.Message, field protoreflect.FieldDescriptor) 
 
 func (s site) isStream() bool { return s.spec.GetFollow() != nil && s.under != "table_options" }
 
-// readsFiles reports whether the input is files. A source without an input stands for tables.
+// readsFiles reports whether the input is files. A job without an input reads its tables, which count as files.
 func (s site) readsFiles() bool {
 	return len(s.source.GetFiles()) > 0 || !HasInput(&pb.JobSpec{Source: s.source})
 }
@@ -71,8 +71,8 @@ func GoesToClient(to *pb.Sink) bool {
 	return to.GetFiles() == nil && to.GetKafka() == nil && to.GetPostgres() == nil && to.GetWebhook() == nil
 }
 
-// hasStep reports whether a site has a stage with the processor P. A stage without a processor matches,
-// because it has a fault already.
+// hasStep reports whether a site has a stage with the processor P. A stage without a processor also matches,
+// because it is already reported as a fault.
 func hasStep[P any](s site) bool {
 	return slices.ContainsFunc(s.stages, func(stage *pb.Stage) bool {
 		_, is := stage.GetProcessor().(P)
@@ -125,7 +125,7 @@ var scopes = map[pb.Scope]struct {
 	pb.Scope_SCOPE_UNDER_SINK:   {"the job's sink", func(s site) bool { return s.under == "sink" }},
 }
 
-// scopeHints says how a job gets into a scope, if one option does that.
+// scopeHints names the option that brings a job into a scope, if a single option does that.
 var scopeHints = map[pb.Scope]string{
 	pb.Scope_SCOPE_JOB_STREAM:          ", or add follow: {} (--follow)",
 	pb.Scope_SCOPE_JOB_INCREMENTAL:     ", or add incremental: true (--incremental)",
@@ -177,7 +177,7 @@ func (c *checker) applies(path string, field protoreflect.FieldDescriptor, value
 	}
 }
 
-// turnsOff reports whether a value is false or none. Such a value also holds where its feature doesn't exist.
+// turnsOff reports whether a value is false or none. Such a value is allowed even where its feature doesn't apply.
 func turnsOff(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
 	if number, ok := value.Interface().(protoreflect.EnumNumber); ok {
 		return shortName(field.Enum(), number) == "none"

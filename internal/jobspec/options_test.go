@@ -11,7 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// option leads from a job to one of its fields.
+// option is the path of fields from a job to one of its options.
 type option []protoreflect.FieldDescriptor
 
 func (o option) field() protoreflect.FieldDescriptor { return o[len(o)-1] }
@@ -78,8 +78,8 @@ func TestEveryFieldHasAClass(t *testing.T) {
 	}
 }
 
-// kindsOfJobs has valid jobs, with the scopes that they match in the groups where they differ from plainScopes.
-// The input is a file and the stage is a query, unless a row has its own.
+// kindsOfJobs lists valid jobs. Each row names the scopes that its job matches, but only for the groups in which
+// they differ from plainScopes. The input is a file and the stage is a query, unless the row says otherwise.
 var kindsOfJobs = []struct{ job, scopes string }{
 	{"", ""},
 	{"incremental: true", "job_finite job_incremental"},
@@ -111,7 +111,7 @@ var kindsOfJobs = []struct{ job, scopes string }{
 
 const plainScopes = "job_finite step_sql input_files format_lines format_csv format_json output_client"
 
-// appliesIn says from the declaration alone whether an option applies in a row of kindsOfJobs.
+// appliesIn uses only an option's declared scopes to decide whether the option applies to a row of kindsOfJobs.
 func (o option) appliesIn(own string) bool {
 	if o[0].Name() == "table_options" { // the job's kind doesn't matter
 		own = ""

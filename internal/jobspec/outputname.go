@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
-// PathPattern names a record's file after its column path.
+// PathPattern names a record's file after the record's column "path".
 const PathPattern = "{dir}/{name}"
 
 // HasFilePerRecord reports whether each record of the result becomes a file.
@@ -29,7 +29,7 @@ func NamePattern(spec *pb.JobSpec) string {
 	return ItemPattern(spec)
 }
 
-// ItemPattern is NamePattern if each input file or each run gets an output file, and otherwise "".
+// ItemPattern returns NamePattern if each input file or each run gets an output file, and otherwise "".
 func ItemPattern(spec *pb.JobSpec) string {
 	if HasFilePerRecord(spec) {
 		return ""
@@ -52,7 +52,8 @@ func NamingStage(spec *pb.JobSpec) *pb.Stage {
 	return nil
 }
 
-// NumbersNamedRuns reports whether the NamingStage's command or its outputs' names have {#}.
+// NumbersNamedRuns reports whether the placeholder {#} occurs in the NamingStage's command or in its outputs'
+// names.
 func NumbersNamedRuns(spec *pb.JobSpec) bool {
 	return hasNumber(spec.GetSink().GetFiles().GetName()) || hasNumber(NamingStage(spec).GetCommand())
 }
@@ -124,7 +125,7 @@ func (c *checker) namedOutputs(spec *pb.JobSpec) {
 	}
 }
 
-// recordFiles checks a job that writes the format files.
+// recordFiles checks a job whose output format is "files".
 func (c *checker) recordFiles(spec *pb.JobSpec) {
 	files := spec.GetSink().GetFiles()
 	if files == nil {
@@ -152,7 +153,8 @@ func (c *checker) recordFiles(spec *pb.JobSpec) {
 const NotParquet = "--compression and --row-group-size are for Parquet output (-o out.parquet, or --output-format parquet). " +
 	"To compress text, use a name such as -o out.csv.gz or -o 'out/*.csv.zst'. The input's compression is detected, or set with --input-compression"
 
-// CompressionSuffix returns the extension of files that Millrace compresses; "" if it can't or doesn't.
+// CompressionSuffix returns the file extension for a compression. It returns "" for no compression, and for a
+// compression that Millrace can't write.
 func CompressionSuffix(c pb.Compression) string {
 	return map[pb.Compression]string{pb.Compression_COMPRESSION_GZIP: ".gz", pb.Compression_COMPRESSION_ZSTD: ".zst"}[c]
 }

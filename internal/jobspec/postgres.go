@@ -46,7 +46,8 @@ func unescaped(part string) string {
 	return part
 }
 
-// The places for a password in a URL. The first also matches a password with an unescaped / or ?.
+// These patterns match the places where a URL may have a password. The first also matches a password with an
+// unescaped / or ?.
 var (
 	passwordAfterUser = regexp.MustCompile(`^\w+://([^/?]*:[^/?]*|[^@:]*:.*)@`)
 	passwordParameter = regexp.MustCompile(`(?i)password\s*=`)
@@ -73,7 +74,8 @@ type PostgresInput struct {
 	URL string
 	// One of Table and Query is set.
 	Table, Query string
-	// Cursor is the column by which an incremental job finds new rows; empty for the serial one.
+	// Cursor is the column by which an incremental job finds new rows. If it is empty, the table's serial column
+	// is used.
 	Cursor string
 }
 
@@ -101,8 +103,8 @@ func ParsePostgresInput(text string) PostgresInput {
 
 var queryParameter = regexp.MustCompile(`[?&]query=`)
 
-// cutQuery splits the parameter query off a URL. It is the URL's rest, because SQL may have any character. A
-// query with a space is not decoded, so that LIKE '%ab' keeps its meaning.
+// cutQuery splits the parameter "query" off a URL. Its value is the whole rest of the URL, because SQL may contain
+// any character. A query that contains a space is not percent-decoded, so that LIKE '%ab' keeps its meaning.
 func cutQuery(text string) (before, query string) {
 	at := queryParameter.FindStringIndex(text)
 	if at == nil {
@@ -115,7 +117,7 @@ func cutQuery(text string) (before, query string) {
 	return text[:at[0]], strings.TrimRight(query, "; \t\r\n")
 }
 
-// Name is for messages.
+// Name returns the input's name for messages.
 func (in PostgresInput) Name() string {
 	if in.Query != "" {
 		return "the PostgreSQL query"
@@ -127,7 +129,7 @@ func (in PostgresInput) Name() string {
 func (c *checker) postgresInput(at, text string, spec *pb.JobSpec) {
 	before, _ := cutQuery(text)
 	switch in := ParsePostgresInput(text); {
-	case hasPassword(before), strings.Contains(text, "&password="): // the query takes the parameters behind it
+	case hasPassword(before), strings.Contains(text, "&password="): // a password after the query would be parsed as part of the query
 		c.add(at, storesPassword, passwordAdvice)
 	case in.Table == "" && in.Query == "":
 		c.add(at, "names no table", postgresExample+", or ?query=SELECT …")

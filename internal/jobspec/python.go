@@ -7,7 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// maxCallRecords is the largest size of a batch function's calls.
+// maxCallRecords limits the number of records in one call of a batch function.
 const maxCallRecords = 100_000_000
 
 // maxNamedColumns limits a function's inputs, and the keys of its groups.
@@ -16,7 +16,8 @@ const maxNamedColumns = 1000
 // KeepsRecords reports whether a function's results only filter its input, or set one column of it.
 func KeepsRecords(o *pb.PythonOptions) bool { return o.GetFilter() || o.GetColumn() != "" }
 
-// CallRecords returns the records in a call of a function of batches; 0 for a whole batch. A group is one record.
+// CallRecords returns the number of records in each call of a batch function, or 0 for a whole batch. A group
+// counts as one record.
 func CallRecords(o *pb.PythonOptions) uint32 {
 	if len(o.GetGroupBy()) > 0 {
 		return 1

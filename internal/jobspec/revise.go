@@ -28,7 +28,7 @@ func takeChangeable(to, from protoreflect.Message) {
 		case !to.Has(field) && !from.Has(field):
 		case mayChange(field):
 			take(to, from, field)
-		case !isGroup(field), !to.Has(field) && slices.Contains([]protoreflect.Name{"follow", "repeat", "kafka"}, field.Name()): // even empty, these make another job
+		case !isGroup(field), !to.Has(field) && slices.Contains([]protoreflect.Name{"follow", "repeat", "kafka"}, field.Name()): // creating these messages would change the job, even if they were empty
 		case field.IsMap():
 			for key, entry := range to.Get(field).Map().Range {
 				if other := from.Get(field).Map().Get(key); other.IsValid() {
@@ -110,7 +110,7 @@ func Retried(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
 func takePath(to, from protoreflect.Message, path string) bool {
 	name, rest, _ := strings.Cut(path, ".")
 	switch field := to.Descriptor().Fields().ByName(protoreflect.Name(name)); {
-	case field == nil, name == "follow", name == "kafka": // a stream has no retries
+	case field == nil, name == "follow", name == "kafka": // a stream can't be retried
 	case rest == "" && mayChange(field):
 		take(to, from, field)
 		return true
@@ -128,7 +128,7 @@ func Variables(stage *pb.Stage) map[string]string {
 	return stage.GetCommandOptions().GetEnv()
 }
 
-// OwnersChanges returns the changes that decide what a job runs, or where.
+// OwnersChanges returns the paths of the changed options that decide what code a job runs, or on which workers.
 func OwnersChanges(before, after *pb.JobSpec) []string {
 	return changed(before, after, func(field protoreflect.FieldDescriptor) bool {
 		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_CODE || field.Name() == "labels"
@@ -140,7 +140,7 @@ func PlanChanges(before, after *pb.JobSpec) []string {
 	paths := changed(before, after, func(field protoreflect.FieldDescriptor) bool {
 		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !slices.Contains([]protoreflect.Name{"JobSpec", "Limits", "StepLimits"}, field.Parent().Name())
 	})
-	if HasInput(after) { // otherwise the plan's tables have the limit
+	if HasInput(after) { // without an input, these limits are stored in the plan's tables
 		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" || path == "source.on_gap" })
 	}
 	return paths

@@ -36,8 +36,8 @@ func (c *checker) namedSteps(spec *pb.JobSpec, names []string) (named []*pb.Stag
 	return named
 }
 
-// takeStepLimit copies one of a retry's changes to the named steps, and reports whether it is meant for them. Without
-// any, it refuses a change that would not reach a step.
+// takeStepLimit applies one of a retry's changes to the named steps, and reports whether it did so. If no step is
+// named, it adds a fault if some step has its own value, which the change would not affect.
 func (c *checker) takeStepLimit(spec *pb.JobSpec, named []*pb.Stage, changes *pb.JobSpec, path string) bool {
 	own, ofSteps := StepLimitFields[path]
 	if !ofSteps {
@@ -56,7 +56,7 @@ func (c *checker) takeStepLimit(spec *pb.JobSpec, named []*pb.Stage, changes *pb
 	return false
 }
 
-// StepWithOwn returns the number of the first stage that has its own value for a field of the job, or 0.
+// StepWithOwn returns the number of the first stage that overrides a field of the job, or 0 if there is none.
 func StepWithOwn(spec *pb.JobSpec, path string) int {
 	name, ofSteps := strings.CutPrefix(StepLimitFields[path], "limits.")
 	return 1 + slices.IndexFunc(Stages(spec), func(s *pb.Stage) bool {

@@ -34,7 +34,7 @@ func RunsOf(spec *pb.JobSpec, s *pb.Stage) Runs {
 	return RunsPerBatch
 }
 
-// HasRuns reports whether one of a job's programs runs this often.
+// HasRuns reports whether any of a job's programs runs in the given way.
 func HasRuns(spec *pb.JobSpec, runs Runs) bool {
 	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return RunsOf(spec, s) == runs })
 }
@@ -49,15 +49,16 @@ func GivesPaths(spec *pb.JobSpec) bool {
 	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return RunsOf(spec, s) == RunsPerFile && readsSource(spec, s) })
 }
 
-// MayGetFiles reports whether a stage, which may be nil, would run for each file of a program's {out}.
+// MayGetFiles reports whether a stage would run once per file if the previous program made files at {out}. The
+// stage may be nil.
 func MayGetFiles(s *pb.Stage) bool {
 	o := s.GetCommandOptions()
 	wantsRecords := o.GetEachLine() || o.GetWarm() || o.GetInputFormat() != pb.Format_FORMAT_UNSPECIFIED
 	return s.GetCommand() != "" && !wantsRecords && Forwards(s.GetExchange())
 }
 
-// FollowsOut reports whether a stage's program runs for each file that the program before it makes at {out}. Only the
-// planner knows whether that is a column instead.
+// FollowsOut reports whether a stage's program runs once for each file that the previous program makes at {out}.
+// The answer is wrong if "out" is the name of a column, which only the planner knows.
 func FollowsOut(spec *pb.JobSpec, s *pb.Stage) bool {
 	all := Stages(spec)
 	i := slices.Index(all, s)
@@ -155,7 +156,8 @@ func HasProgramOnSource(spec *pb.JobSpec) bool {
 	return slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetCommand() != "" && readsSource(spec, s) })
 }
 
-// runsPerInput reports whether a program gets each input file, or what other programs have printed for it.
+// runsPerInput reports whether a program runs once per input file. It gets either the file itself, or the output
+// that earlier programs have printed for the file.
 func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
 	if s.GetCommand() == "" || RunsOf(spec, s) == RunsPerRecord || !Forwards(s.GetExchange()) {
 		return false

@@ -114,7 +114,7 @@ func (s *schema) field(field protoreflect.FieldDescriptor) object {
 	return s.single(field, limit)
 }
 
-// addCount sets a keyword, unless n means no limit.
+// addCount sets a schema keyword to n, unless n means that there is no limit.
 func addCount(o object, keyword string, n float64) {
 	if n > 0 && n < inf {
 		o[keyword] = n
@@ -166,7 +166,7 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object 
 	return number("integer", limit)
 }
 
-// The syntax of ParseDuration and ParseBytes.
+// These patterns describe the syntax that ParseDuration and ParseBytes accept.
 const (
 	durationPattern = `^[+-]?([0-9]*\.?[0-9]+(d|h|ms|m|s|us|µs|ns))+$|^0$`
 	bytesPattern    = `^[0-9]+((\.[0-9]+)? ?([KMGT]iB|[kKMGT]B)|(\.0+)? ?B?)$`

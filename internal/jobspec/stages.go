@@ -86,8 +86,8 @@ func (c *checker) stages(spec *pb.JobSpec) {
 	}
 }
 
-// firstStages returns the allowed number of stages. More are a fault already, and checking names takes
-// quadratic time.
+// firstStages returns the first MaxStages stages. A longer list is already reported as a fault, and checking its
+// names would take quadratic time.
 func firstStages[T any](stages []T) []T { return stages[:min(len(stages), MaxStages)] }
 
 // stageName checks that a stage's name is free. As in SQL, case doesn't matter.
@@ -97,7 +97,7 @@ func (c *checker) stageName(spec *pb.JobSpec, all []placedStage, i int) {
 	case name == "":
 	case first < i:
 		c.add(at, "is "+quoted(name), all[first].at+" has that name already")
-	case spec.GetFollow() != nil: // its queries can't name stages
+	case spec.GetFollow() != nil: // a stream's queries can't refer to stages
 	case IsInputName(name):
 		c.add(at, "is "+quoted(name), "queries use that name for their input; choose another")
 	case HasTable(spec, name):

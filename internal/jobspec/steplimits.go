@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// StepLimitFields has the paths of the job's limits that a step can have too, each with its path in a stage.
+// StepLimitFields maps the path of each job limit that a step can override to its path in a stage.
 var StepLimitFields = map[string]string{
 	"limits.concurrency":   "limits.concurrency",
 	"limits.rate":          "limits.rate",
@@ -19,8 +19,8 @@ var StepLimitFields = map[string]string{
 	"limits.batch_timeout": "limits.timeout",
 }
 
-// LimitsOf returns the limits that hold for one of a job's stages: its own, or else the job's. A nil stage has
-// only the job's. Limits that the user hasn't set stay unset.
+// LimitsOf returns the limits for one of a job's stages: the stage's own limits where it sets them, and otherwise
+// the job's. For a nil stage, it returns the job's limits. Limits that the user hasn't set stay unset.
 func LimitsOf(spec *pb.JobSpec, s *pb.Stage) *pb.StepLimits {
 	own, job := cmp.Or(s.GetLimits(), &pb.StepLimits{}), cmp.Or(spec, &pb.JobSpec{})
 	return &pb.StepLimits{
@@ -31,7 +31,8 @@ func LimitsOf(spec *pb.JobSpec, s *pb.Stage) *pb.StepLimits {
 	}
 }
 
-// StepLimits has LimitsOf each stage of a job, by Step.job_stage. Entry 0 has the job's limits.
+// StepLimits holds the result of LimitsOf for each stage of a job, indexed by Step.job_stage. Entry 0 has the
+// job's limits.
 type StepLimits []*pb.StepLimits
 
 // AllLimits returns the limits of a job and of its stages.
@@ -43,7 +44,8 @@ func AllLimits(spec *pb.JobSpec) StepLimits {
 	return all
 }
 
-// OfStep returns the limits of a plan's step. A step that the job doesn't have gets the job's.
+// OfStep returns the limits of a plan's step. A step that corresponds to no stage of the job gets the job's
+// limits.
 func (all StepLimits) OfStep(step *workpb.Step) *pb.StepLimits {
 	if n := step.GetJobStage(); n < uint32(len(all)) {
 		return all[n]
@@ -51,7 +53,7 @@ func (all StepLimits) OfStep(step *workpb.Step) *pb.StepLimits {
 	return all[0]
 }
 
-// OfCalls returns the limits of the first step of a stage that makes calls.
+// OfCalls returns the limits of the first step in a stage that makes calls.
 func (all StepLimits) OfCalls(stage *workpb.StagePlan) *pb.StepLimits {
 	if n, steps := stage.GetCalls().GetStep(), stage.GetSteps(); n < uint32(len(steps)) {
 		return all.OfStep(steps[n])
@@ -59,9 +61,10 @@ func (all StepLimits) OfCalls(stage *workpb.StagePlan) *pb.StepLimits {
 	return all[0]
 }
 
-// OfBatches returns the limits of the batches of a plan's stage, which may be nil. If its steps differ, a batch has
-// the lowest concurrency and the fewest retries that any of them sets, and no timeout: the worker then times each
-// step. The rate is the lowest, and only for display.
+// OfBatches returns the limits for the batches of a plan's stage, which may be nil. A batch gets the lowest
+// concurrency and the fewest retries that any step sets. If the steps differ in timeout or concurrency, the batch
+// gets no timeout, and the worker times each step instead. The rate is the lowest of the steps' rates, and is only
+// for display.
 func (all StepLimits) OfBatches(stage *workpb.StagePlan) *pb.StepLimits {
 	steps := UsersSteps(stage.GetSteps())
 	if len(steps) == 0 {
@@ -94,7 +97,7 @@ func (all StepLimits) Uneven(stage *workpb.StagePlan) bool {
 	return slices.ContainsFunc(steps, func(s *workpb.Step) bool { return all.OfStep(s).Concurrency != all.OfStep(steps[0]).Concurrency })
 }
 
-// UsersSteps returns the programs and functions among a stage's steps, also those inside a stream.
+// UsersSteps returns the programs and functions among a stage's steps, including those inside a stream.
 func UsersSteps(steps []*workpb.Step) (found []*workpb.Step) {
 	for _, step := range steps {
 		if s := step.GetStream(); s != nil {
@@ -121,8 +124,9 @@ func SameRetries(a, b *pb.StepLimits) bool {
 	return (a.Retries == nil) == (b.Retries == nil) && a.GetRetries() == b.GetRetries()
 }
 
-// Conflict describes two steps of one stage of a plan that can't each have their limits, or returns "". The steps of
-// a stream share their concurrency. Others share their retries if one of them can only repeat its whole batch.
+// Conflict describes two steps in one stage of a plan whose limits are incompatible, or returns "". The steps of a
+// stream must have the same concurrency. In other jobs, a stage's steps must have the same retries if any of them
+// can only be retried with its whole batch.
 func (all StepLimits) Conflict(stages []*workpb.StagePlan) string {
 	isPiped := func(step *workpb.Step) bool { return step.GetCommand() != nil && !step.GetCommand().GetEach() }
 	for _, stage := range stages {

@@ -50,7 +50,7 @@ func (c *checker) tables(spec *pb.JobSpec) {
 	}
 	names := slices.Sorted(maps.Keys(spec.GetTables()))
 	for i, name := range names {
-		if location.IsURL(name) { // a flag's URL was cut at its first =, and may have a password
+		if location.IsURL(name) { // a URL in a flag was split at its first =; it may hold a password
 			c.add("tables", "has a URL in place of a name", "put a name before it, as in users=URL")
 			continue
 		}

@@ -99,7 +99,8 @@ func ParseBytes(s string) (int64, error) {
 	return int64(size), nil
 }
 
-// decimal rejects the other forms that ParseFloat accepts, such as hexadecimal and infinity.
+// decimal reports whether s is a plain decimal number. ParseFloat would also accept forms such as hexadecimal and
+// infinity.
 func decimal(s string) bool {
 	return s != "" && strings.Trim(s, "0123456789.-") == ""
 }

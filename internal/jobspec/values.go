@@ -14,7 +14,7 @@ type valueType struct {
 	// number means that a job file may give a whole number in place of text.
 	number bool
 	parse  func(string) (_ proto.Message, valid bool)
-	// format is the inverse of parse. It gives a text that is not valid for a message that is not valid.
+	// format is the inverse of parse. For an invalid message, it returns an invalid text.
 	format func(proto.Message) string
 }
 

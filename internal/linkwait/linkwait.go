@@ -1,8 +1,8 @@
 // Package linkwait measures the wall time for which a network link holds up an attempt. The attempt's context
-// carries a [Meter], and code that blocks on a link calls [On]. The ledger decides what follows from that time.
+// carries a [Meter], and code that blocks on a link calls [On]. The ledger decides what to do with that time.
 //
-// A transfer in the background, such as a read ahead, gets a meter of its own. Its time counts for an attempt
-// only while the attempt waits for it: see [For]. So does a transfer that several attempts share.
+// A background transfer, such as a read ahead, gets its own meter, and so does a transfer that several attempts
+// share. The time of such a transfer counts for an attempt only while the attempt waits for it: see [For].
 package linkwait
 
 import (
@@ -26,13 +26,13 @@ const (
 	links
 )
 
-// mu guards all meters, because a wait passes from one to another.
+// mu guards all meters, because a wait is propagated from one meter to another.
 var mu sync.Mutex
 
 // Meter adds up the time in which at least one wait is open. Its zero value is ready, and it is safe for
 // concurrent use.
 type Meter struct {
-	open      [links]int // including the waits of the meters that this one follows
+	open      [links]int // the open waits, including those of the meters that this meter follows
 	followers []*Meter
 	since     time.Time // the time of the latest change
 	total     time.Duration
@@ -41,10 +41,11 @@ type Meter struct {
 
 type key struct{}
 
-// With returns a context whose waits count for m, and for no earlier meter of ctx.
+// With returns a context whose waits count for m, instead of any meter that ctx already has.
 func With(ctx context.Context, m *Meter) context.Context { return context.WithValue(ctx, key{}, m) }
 
-// On notes that the caller waits for a link, until it calls end once. Without a meter in ctx, it does nothing.
+// On records that the caller is waiting for a link. The caller must call end exactly once, when the wait is over.
+// Without a meter in ctx, On does nothing.
 func On(ctx context.Context, link Link) (end func()) {
 	m, _ := ctx.Value(key{}).(*Meter)
 	if m == nil {
@@ -61,8 +62,9 @@ func On(ctx context.Context, link Link) (end func()) {
 	return func() { change(-1) }
 }
 
-// For notes that the caller waits for the work that other measures, until it calls end once. Meanwhile, the waits
-// of that work also count for the meter in ctx. The work must never wait for the caller's meter in turn.
+// For records that the caller is waiting for the work that the meter other measures. The caller must call end
+// exactly once. Until then, the waits of that work also count for the meter in ctx. That work must never wait for
+// the caller's meter in turn.
 func For(ctx context.Context, other *Meter) (end func()) {
 	m, _ := ctx.Value(key{}).(*Meter)
 	if m == nil || m == other {
@@ -115,7 +117,7 @@ func (m *Meter) Waited() (time.Duration, Link) {
 	return m.total, Link(slices.Index(m.each[:], slices.Max(m.each[:])))
 }
 
-// Reader returns a reader whose Read waits for a link.
+// Reader wraps a reader so that the time spent in Read counts as waiting for a link.
 func Reader(ctx context.Context, link Link, from io.ReadCloser) io.ReadCloser {
 	return reader{from, ctx, link}
 }

@@ -120,8 +120,8 @@ func Redacted(path string) string {
 	return path
 }
 
-// Names splits a URL's key as the most lenient server would. Servers and proxies may merge slashes, take a
-// backslash for a slash, and decode a web address more than once. Checks of access use it.
+// Names splits a URL's key as the most lenient server would, for use in access checks. Servers and proxies may
+// merge slashes, treat a backslash as a slash, and decode a web address more than once.
 func (l Location) Names() []string {
 	key := l.Key
 	if l.IsWeb() {
@@ -147,7 +147,7 @@ func decodeFully(text string) string {
 	return string(decoded)
 }
 
-// HasDots reports whether a server may take one of a URL's names for `.` or `..`.
+// HasDots reports whether a server may interpret one of a URL's path elements as `.` or `..`.
 func (l Location) HasDots() bool {
 	return slices.ContainsFunc(l.Names(), func(name string) bool {
 		if end := strings.IndexAny(name, ";#?\x00"); end >= 0 && l.IsWeb() {

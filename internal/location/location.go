@@ -90,7 +90,7 @@ func Abs(path string) (string, error) {
 	return filepath.Abs(path)
 }
 
-// Clean returns the shortest form of a local path. Of a URL in a bucket, it removes only the final slashes.
+// Clean returns the shortest form of a local path. For a URL in a bucket, it removes only the final slashes.
 func Clean(path string) string {
 	switch l := Of(path); {
 	case l.Scheme == "":
@@ -138,8 +138,8 @@ func Base(path string) string { return filepath.Base(WithoutQuery(path)) }
 // Ext returns the extension of a location's last name, with its dot.
 func Ext(path string) string { return filepath.Ext(Of(WithoutQuery(path)).Key) }
 
-// Inside returns the rest of a location below a folder, or "." for the folder itself. It compares whole
-// names, so `data2` is not inside `data`. It follows no links, and gives `..` no meaning.
+// Inside returns the path of a location relative to a folder, or "." for the folder itself. It compares whole
+// names, so `data2` is not inside `data`. It follows no links, and treats `..` as an ordinary name.
 func Inside(folder, path string) (rest string, ok bool) {
 	folder = strings.TrimSuffix(folder, "/")
 	if strings.TrimSuffix(path, "/") == folder {

@@ -8,7 +8,7 @@ import (
 // IsCatalog reports whether a location is a table in an Iceberg catalog, as in iceberg://HOST/NAMESPACE/TABLE.
 func IsCatalog(path string) bool { return Of(path).Scheme == "iceberg" }
 
-// CheckTable is Check for a location that may also be a table in a catalog. The catalog's client checks the rest.
+// CheckTable is like Check, but also accepts a table in a catalog. The catalog's client does the remaining checks.
 func CheckTable(path string) error {
 	switch {
 	case !IsCatalog(path):
@@ -25,7 +25,7 @@ const (
 	Timestamp = "timestamp"
 )
 
-// snapshotParameters maps the names that other tools use to ours, in lower case.
+// snapshotParameters maps other tools' parameter names, in lower case, to Millrace's names.
 var snapshotParameters = map[string]string{
 	Version: Version, "versionasof": Version, "snapshot_id": Version, "snapshot-id": Version,
 	Timestamp: Timestamp, "timestampasof": Timestamp,
@@ -57,7 +57,7 @@ func CutChoices(path string) (table string, choices []Choice) {
 	return table, choices
 }
 
-// In returns a table's location with the parameter.
+// In returns a table's location with this parameter appended.
 func (c Choice) In(table string) string {
 	if strings.Contains(table, "?") {
 		return table + "&" + c.Name + "=" + c.Value

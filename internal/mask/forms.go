@@ -7,7 +7,7 @@ import (
 	"sync"
 )
 
-// secretEndings end the names of variables, flags and headers that take a password.
+// secretEndings are the suffixes of the names of variables, flags and headers that hold a password.
 var secretEndings = []string{
 	"password", "passwd", "secret", "token", "api_key", "api-key", "apikey", "access_key", "access-key", "secret_key", "secret-key",
 	"private_key", "accountkey", "subscription-key", "passphrase", "_pwd", "signature",
@@ -31,7 +31,7 @@ func looksRandom(text string) bool {
 
 // form is one way to write a password.
 type form struct {
-	hints   []string              // each match contains one of them; they are much faster to find
+	hints   []string              // every match contains one of these, which are much faster to search for
 	pattern func() *regexp.Regexp // its group is the password
 	vague   bool                  // harmless text has this form too, so the password must look random
 }
@@ -46,7 +46,7 @@ var forms = sync.OnceValue(func() []form {
 	// The keys of well-known services begin with these prefixes.
 	prefixes := "sk- sk_live_ sk_test_ rk_live_ gsk_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- xapp- npm_ pypi- AKIA ASIA AIza"
 	hints := strings.Fields
-	re := func(pattern string) func() *regexp.Regexp { // every run masks its record, and most need no pattern
+	re := func(pattern string) func() *regexp.Regexp { // compile lazily: every run masks its record, but most need no pattern
 		return sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(pattern) })
 	}
 	return []form{

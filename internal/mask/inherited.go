@@ -22,9 +22,9 @@ func Inherited(environment []string) Secrets {
 	return Secrets(nil).With(spellings(values))
 }
 
-// The words of a variable's name, which underscores separate.
+// These lists are matched against the words of a variable's name, which are separated by underscores.
 var (
-	// secretWords mark a secret, as do the names of isSecretName.
+	// secretWords mark a variable as secret, as do the words that isSecretName accepts.
 	secretWords = []string{"pass", "sshpass", "pw", "pat", "jwt", "credentials", "cookie", "dsn"}
 	// vagueWords also occur in settings, such as SORT_KEY=customer_id.
 	vagueWords = []string{"key", "keys", "auth", "webhook"}
@@ -34,7 +34,9 @@ var (
 
 func holdsSecret(name, value string) bool {
 	words := strings.Split(strings.ToLower(name), "_")
-	isDummy := slices.Contains(secretEndings, value) // without the word "password", the text after it would be shown
+	// A dummy value such as "password" is not hidden. Other passwords are recognized by that word, so hiding it
+	// would reveal them.
+	isDummy := slices.Contains(secretEndings, value)
 	if isDummy || slices.Contains(settingWords, words[len(words)-1]) {
 		return false
 	}

@@ -19,18 +19,18 @@ import (
 // Hidden stands in place of a secret.
 const Hidden = "(hidden)"
 
-// minSecret is the length of the shortest value that is searched in texts. Shorter ones, such as
-// "1" or "true", occur by chance.
+// minSecret is the length of the shortest value that texts are searched for. Shorter values, such as "1" or
+// "true", occur by chance.
 const minSecret = 6
 
-// minPart is the length of the shortest rest of a cut value that is hidden.
+// minPart is the minimum length of a truncated secret that is still hidden.
 const minPart = 10
 
 // ellipsis marks where a text was cut.
 const ellipsis = "…"
 
-// Secrets are the values that must not be shown of one job, the longest first. Even nil hides
-// passwords in their usual forms, and the values in lists of environment variables.
+// Secrets are the values of one job that must not be shown, the longest first. Even a nil Secrets hides passwords
+// in their usual forms, and the values in lists of environment variables.
 type Secrets []string
 
 // Of returns the values of a job's environment variables, and the path of its webhook.
@@ -45,7 +45,8 @@ func Of(spec *pb.JobSpec) Secrets {
 	return Secrets{path}.With(spellings(values))
 }
 
-// spellings adds the other forms of values: an error may quote a value, or repeat only one of its lines.
+// spellings adds the other forms in which values may appear: an error may quote a value, or repeat only one of its
+// lines.
 func spellings(values []string) []string {
 	for _, value := range values {
 		quoted := strconv.Quote(value)
@@ -82,7 +83,7 @@ func (s Secrets) Text(text string) string { return withoutPasswords(s.withoutVal
 // maxPassword is how far Start looks past its limit for the end of a password, in bytes.
 const maxPassword = 256
 
-// Start is Text with a limit in bytes. An ellipsis marks a text that was cut.
+// Start is like Text, but cuts the result to limit bytes. An ellipsis marks a text that was cut.
 func (s Secrets) Start(text string, limit int) (_ string, cut bool) {
 	text = s.withoutValues(text)
 	if cut = len(text)-maxPassword > limit; cut {
@@ -106,8 +107,8 @@ func (s Secrets) withoutValues(text string) string {
 	return strings.Join(parts, ellipsis)
 }
 
-// withoutCutValues hides the rest of a value at either end of a text. Workers shorten errors and
-// output before they are masked.
+// withoutCutValues hides a truncated secret at either end of a text. This is needed because workers shorten errors
+// and output before they are masked.
 func (s Secrets) withoutCutValues(text string) string {
 	for _, value := range s {
 		if len(value) <= minPart {

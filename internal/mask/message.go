@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// limits are the most bytes of each text, and the most items of each list or map.
+// limits bounds the bytes of each text, and the items of each list or map.
 type limits struct{ bytes, items int }
 
 // tightening are the limits that Excerpt tries, in order.
@@ -25,8 +25,8 @@ func Message[M proto.Message](s Secrets, m M) M {
 	return c.message(m.ProtoReflect()).Interface().(M)
 }
 
-// Excerpt is Message, but shortens texts and lists until the copy has at most size bytes. It leaves
-// at least 100 bytes of each text, and one item of each list.
+// Excerpt is like Message, but shortens texts and lists until the copy has at most size bytes. It leaves at least
+// 100 bytes of each text, and one item of each list.
 func Excerpt[M proto.Message](s Secrets, m M, size int) (excerpt M, shortened bool) {
 	for _, l := range tightening {
 		if l.bytes > max(size, tightening[len(tightening)-1].bytes) {
@@ -93,7 +93,7 @@ func (c *copier) entries(field protoreflect.FieldDescriptor, from, to protorefle
 	}
 }
 
-// keep returns how many of n items or bytes are copied, and notes if that is not all.
+// keep returns how many of n items or bytes to copy, and records if some are left out.
 func (c *copier) keep(n, limit int) int {
 	c.shortened = c.shortened || n > limit
 	return min(n, limit)

@@ -1,5 +1,5 @@
-// Package needs says what the programs and functions of a stage need: cores, GPUs and labels.
-// The planner, the ledger and the workers all count with it. It doesn't decide where a batch runs.
+// Package needs says what the programs and functions of a stage need: cores, GPUs and labels. The planner, the
+// ledger and the workers all use it to count resources. It doesn't decide where a batch runs.
 package needs
 
 import (
@@ -29,10 +29,10 @@ const Whole Share = 1000
 // Devices returns the number of GPUs that the amount uses.
 func (s Share) Devices() int { return int((s + Whole - 1) / Whole) }
 
-// Each returns how much it takes of each of those GPUs.
+// Each returns how much the amount takes of each GPU that it uses.
 func (s Share) Each() Share { return min(s, Whole) }
 
-// FitsInto returns how often an amount above 0 fits into a number of GPUs.
+// FitsInto returns how many times the amount, which must be above 0, fits into a number of GPUs.
 func (s Share) FitsInto(gpus int) int { return gpus / s.Devices() * int(Whole/s.Each()) }
 
 // String returns the amount as the user writes it, such as 0.5.
@@ -53,7 +53,7 @@ func (d Devices) All() iter.Seq[int] {
 // Usage is the amount that is taken of each GPU of a worker.
 type Usage [MaxGPUs]Share
 
-// Add takes an amount of some GPUs.
+// Add marks an amount as taken on the given GPUs.
 func (u *Usage) Add(on Devices, s Share) {
 	for i := range on.All() {
 		u[i] += s.Each()
@@ -70,7 +70,7 @@ func (u *Usage) Lacking(on Devices, s Share) (full Devices) {
 	return full
 }
 
-// OfSpec returns what a stage of a job asks for, or nil if it asks for nothing.
+// OfSpec returns the needs of a job's stage, or nil if it has none.
 func OfSpec(s *pb.Stage) *workpb.Needs {
 	if s.GetCpus() == 0 && s.GetGpus() == 0 && len(s.GetLabels()) == 0 {
 		return nil
@@ -110,11 +110,13 @@ func (s *Sum) add(steps []*workpb.Step) {
 	}
 }
 
-// Slots returns the slots of a lease on a worker. A smaller worker gives all that it has.
+// Slots returns how many slots a lease takes on a worker with ofWorker slots. If the worker has too few, the lease
+// takes all of them.
 func (s Sum) Slots(ofWorker int) int { return max(min(s.CPUs, ofWorker), 1) }
 
-// Admits reports whether one more step can join the stage, and still find a worker whenever each step
-// alone would. For that, the steps share one GPU, and one step's labels include all others.
+// Admits reports whether one more step can join the stage without making the stage harder to place than its steps
+// are alone. That requires that steps with GPUs fit on one GPU together, and that one step's labels include the
+// labels of all others.
 func (s Sum) Admits(n *workpb.Needs) bool {
 	more := Share(n.GetMilliGpus())
 	if s.GPUs > 0 && more > 0 && s.GPUs+more > Whole {
@@ -128,7 +130,7 @@ func (s Sum) Admits(n *workpb.Needs) bool {
 	return fitsOurGPUs || fitsItsGPUs
 }
 
-// Includes reports whether a set of labels has all of some others.
+// Includes reports whether every label in some is also in all.
 func Includes(all, some map[string]string) bool {
 	for key, want := range some {
 		if value, has := all[key]; !has || value != want {
@@ -143,7 +145,7 @@ func IsWarm(step *workpb.Step) bool {
 	return step.GetPython() != nil || step.GetCommand().GetOptions().GetWarm()
 }
 
-// Union returns the labels of both maps, and changes neither. The second wins a conflict.
+// Union returns the labels of both maps, and changes neither map. If both have a key, b's value wins.
 func Union(a, b map[string]string) map[string]string {
 	if len(b) == 0 {
 		return a

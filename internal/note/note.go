@@ -12,7 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Kind is a row of the table.
+// Kind is a kind of note. It is one row of the table of notes.
 type Kind struct {
 	// Name is the value of Note.kind.
 	Name string
@@ -33,8 +33,8 @@ func row(name string, severity pb.Severity, text string, remedies ...remedy) *Ki
 	return k
 }
 
-// New makes a note from pairs of a name and a value. A missing value is empty. The value named table
-// makes the remedies apply to that table, and not to the job's source.
+// New makes a note from alternating names and values. A missing value is empty. If there is a value named "table",
+// the remedies apply to that table instead of the job's source.
 func (k *Kind) New(pairs ...string) *pb.Note { return k.render(nil, pairs) }
 
 func (k *Kind) render(values map[string]string, pairs []string) *pb.Note {
@@ -105,7 +105,7 @@ func Contains(notes []*pb.Note, n *pb.Note) bool {
 	return slices.ContainsFunc(notes, func(other *pb.Note) bool { return other.Kind == n.Kind && maps.Equal(other.Values, n.Values) })
 }
 
-// Add appends the notes that a list lacks. It leaves out nil.
+// Add appends each note that the list doesn't contain yet. It skips nil notes.
 func Add(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	for _, n := range more {
 		if n != nil && !Contains(notes, n) {
@@ -121,7 +121,8 @@ const CommandLabel = "the command "
 // MaxGathered limits the notes from a job's attempts.
 const MaxGathered = 50
 
-// Gather is Add for the notes from attempts. One last note stands for all beyond MaxGathered.
+// Gather is like Add, for the notes from attempts. It replaces all notes beyond MaxGathered with a single final
+// note.
 func Gather(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	for _, n := range more {
 		notes = addMerged(notes, n)

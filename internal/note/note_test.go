@@ -9,7 +9,8 @@ import (
 	"testing"
 )
 
-// A test provokes a kind if it looks for the kind in what Millrace has said. Making such a note doesn't count.
+// Each kind of note must be provoked by some test, which means that the test looks for the kind in Millrace's
+// output. A test that merely constructs the note doesn't count.
 func TestEveryKindIsProvoked(t *testing.T) {
 	use, provoked := regexp.MustCompile(`\bnote\.(\w+)(?:[,)}]|\.(?:Is|In|Caused)\()`), map[string]bool{}
 	project := os.DirFS("../..")

@@ -8,29 +8,31 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A query over a function's undeclared results sees one record batch at a time. Only all attempts together show
-// that a column is misspelled, or has several types. So each attempt reports a sighting: a note that no client gets,
-// with the type of each column. Gather merges the sightings of one query.
+// If a function doesn't declare its result columns, a query over its results sees one record batch at a time. No
+// single attempt can tell that a column is misspelled, or has several types. So each attempt reports a sighting:
+// an internal note with the type of each column. Gather merges the sightings of each query. Clients never see
+// them.
 
 var sighting = &Kind{Name: "sighting", Severity: Remark}
 
-// These replace a type in a sighting. They sort before all types.
+// A sighting has one of these values for a column without a known type. They sort before all type names.
 const (
 	Absent    = "0"
 	OnlyNulls = "1"
 )
 
 const (
-	// The keys of a sighting's columns begin with one of these.
+	// In a sighting, the key of each column begins with one of these prefixes.
 	readKey, writtenKey, hiddenKey = "<", ">", "-"
-	// twoTypes separates the types of a column that has several.
+	// twoTypes is the separator between the types of a column that has more than one type.
 	twoTypes = "\n"
 	// maxSighted limits the values of a merged sighting.
 	maxSighted = 1000
 )
 
-// Sighting reports the types of the columns that a query has read and written. Has lists the input's columns. Later
-// queries may never see the hidden columns, because this one has dropped their rows.
+// Sighting returns a note with the types of the columns that a query has read and written. The parameter has lists
+// the input's columns. Hidden columns are columns that later queries may never see, because this query has dropped
+// their rows.
 func Sighting(query, has string, read, written map[string]string, hidden ...string) *pb.Note {
 	pairs := []string{"query", query, "has", has}
 	for column, typ := range read {
@@ -45,7 +47,7 @@ func Sighting(query, has string, read, written map[string]string, hidden ...stri
 	return sighting.New(pairs...)
 }
 
-// addMerged is Add, but merges the sightings of one query. It leaves its arguments unchanged.
+// addMerged is like Add, but merges sightings of the same query. It leaves its arguments unchanged.
 func addMerged(notes []*pb.Note, n *pb.Note) []*pb.Note {
 	at := slices.IndexFunc(notes, func(old *pb.Note) bool {
 		return sighting.Is(n) && sighting.Is(old) && old.Values["query"] == n.Values["query"]
@@ -86,7 +88,8 @@ func Misspelled(notes []*pb.Note) *pb.Note {
 	return nil
 }
 
-// ForClients returns gathered notes without the sightings, and with a note for each query that has met several types.
+// ForClients removes the sightings from gathered notes. It adds a note for each query that saw a column with
+// several types.
 func ForClients(notes []*pb.Note) []*pb.Note {
 	shown := slices.DeleteFunc(slices.Clone(notes), sighting.Is)
 	for _, n := range notes {

@@ -17,27 +17,28 @@ type remedy struct {
 	deletesData bool
 }
 
-// setting is a job's field with a value, and the flag that does the same. An option of the client has no field.
+// setting is a field of a job with its value, and the equivalent command-line flag. For a client-side option,
+// field is empty.
 type setting struct{ field, value, flag, argument string }
 
-// set changes a field whose flag has the same name, as --csv-header has for source.csv.header.
+// set returns a remedy that sets a field whose flag is named after it, such as source.csv.header and --csv-header.
 func set(field, value string) remedy {
 	_, name, _ := strings.Cut(field, ".")
 	return setBy(field, value, strings.ReplaceAll(strings.ReplaceAll(name, ".", "-"), "_", "-"), value)
 }
 
-// setBy changes a field whose flag has another name or argument.
+// setBy is like set, for a field whose flag has a different name or argument.
 func setBy(field, value, flag, argument string) remedy {
 	return remedy{settings: []setting{{field, value, flag, argument}}}
 }
 
-// option adds a flag that is no field of a job.
+// option returns a remedy that adds a flag with no corresponding job field.
 func option(flag, argument string) remedy { return setBy("", argument, flag, argument) }
 
-// run runs a command of millrace.
+// run returns a remedy that runs a millrace command.
 func run(args ...string) remedy { return remedy{command: append([]string{"millrace"}, args...)} }
 
-// both makes two changes together.
+// both combines the settings of two remedies into one remedy.
 func both(a, b remedy) remedy { return remedy{settings: append(a.settings, b.settings...)} }
 
 // choose marks a remedy whose value is the user's choice.
@@ -46,7 +47,8 @@ func choose(r remedy) remedy {
 	return r
 }
 
-// deleting marks a remedy that deletes data. It must not come first, and the text after it must say so.
+// deleting marks a remedy that deletes data. Such a remedy must not be a note's first, and the text that follows
+// it must mention the deletion.
 func deleting(r remedy) remedy {
 	r.deletesData = true
 	return r
@@ -83,8 +85,8 @@ func (r remedy) render(values map[string]string) *pb.Remedy {
 	return m
 }
 
-// Flag returns a flag as a user types it: for a table, or for the job if table is empty. The values true
-// and false are those of switches.
+// Flag formats a flag as a user types it. The flag applies to the given table, or to the job if table is empty.
+// The values "true" and "false" indicate a boolean flag.
 func Flag(table, name, value string) string {
 	isWord := func(c rune) bool { return unicode.IsLetter(c) || unicode.IsDigit(c) }
 	needsQuotes := func(c rune) bool { return !isWord(c) && !strings.ContainsRune("%/.,_-", c) }

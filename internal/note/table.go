@@ -192,7 +192,8 @@ var (
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
 )
 
-// The notes of a running stream. Those with a time come when the loss happens, and then at most once a minute.
+// The notes of a running stream. A note with $time is emitted when the loss happens, and then at most once a
+// minute.
 var (
 	StreamSetAside    = row("stream_set_aside", Notice, "$time UTC: set a record aside$detail")
 	StreamSetAsideSum = row("stream_set_aside_sum", Notice, "$time UTC: set $records aside in a minute; the last$detail")
@@ -318,7 +319,7 @@ var (
 	keepInputs  = setBy("if_changed", "[keep]", "if-changed", "keep")
 )
 
-// The refusals of an incremental job that combines records.
+// The reasons for refusing an incremental job that combines records.
 var (
 	CombinesRuns = row("combines_runs", Error,
 		"stage $stage would combine the records of different runs ($reason), but --incremental carries only DISTINCT and totals "+
@@ -451,7 +452,7 @@ var (
 			"Millrace writes a Delta table by the name of its own folder, and an Iceberg table as iceberg://HOST/NAMESPACE/TABLE", otherFolder)
 )
 
-// The refusals to go on with a job.
+// The reasons for refusing to continue a job.
 var (
 	KeyTaken = row("key_taken", Error,
 		"the key \"$key\" belongs to job $job, which differs from this one in $fields: repeat that job's command, or choose another $1",
@@ -510,10 +511,10 @@ var (
 	EarlierSetAside = row("earlier_set_aside", Notice, "job $job, which this run has finished first, has set records aside")
 )
 
-// AlreadyComplete answers a repeated key.
+// AlreadyComplete tells the user that the job with the given key is already complete.
 var AlreadyComplete = row("already_complete", Notice, "job $job with the key \"$key\" is complete, so nothing runs$detail")
 
-// The limits that fail a job, and the way past them.
+// The notes about limits that fail a job, and how to raise them.
 var (
 	CallTimedOut     = row("call_timed_out", Error, "the call ran longer than the $timeout allowed (raise --timeout)")
 	MissedDeadline   = row("missed_deadline", Error, "the job was not done $deadline after its submission")
@@ -525,7 +526,7 @@ var (
 		choose(remedy{command: run("retry", "$job", "--$flag", "$limit").command, settings: both(option("step", "$step"), option("store", "$store")).settings}))
 )
 
-// The advice for a run on this machine that can go on.
+// The advice for a local run that can be continued.
 var (
 	RetryRun = row("retry_run", Hint, "to run only what is missing: $1",
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})

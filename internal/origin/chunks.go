@@ -11,18 +11,20 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// A file travels in either direction as the compressed frames of an output, cut into the messages of a stream.
+// Files are sent in both directions in the same form: as compressed output frames, split into the messages of a
+// gRPC stream.
 
-// Compression must not hold up a fast link. So it takes only as much time as its stream has waited for the link. That
-// shows once the link's buffers are full: the start of a stream is always compressed, and so is that of a run.
+// Compression must not slow down a fast link, so a stream spends only as much time compressing as it has spent
+// waiting for the link. A stream doesn't wait until the link's buffers are full. So the first streamStartBytes of
+// a stream and the first runStartBytes of a run are always compressed.
 const streamStartBytes, runStartBytes = 1 << 20, 64 << 20
 
 // packer compresses a file into messages.
 type packer struct {
 	frames  output.Writer
 	written int64         // before compression
-	ofRun   *atomic.Int64 // the same for all packers of this end
-	credit  time.Duration // the time in send, minus all other time in Write
+	ofRun   *atomic.Int64 // bytes written by all packers on this side of the link
+	credit  time.Duration // time spent in send, minus all other time spent in Write
 }
 
 // sender sends a message with some data.
@@ -35,7 +37,7 @@ func newPacker(ofRun *atomic.Int64, send sender) *packer {
 	p := &packer{ofRun: ofRun}
 	p.frames.To = sender(func(data []byte) error {
 		began := time.Now()
-		defer func() { p.credit += 2 * time.Since(began) }() // Write subtracts it once
+		defer func() { p.credit += 2 * time.Since(began) }() // doubled, because Write subtracts this time once
 		return send(data)
 	})
 	return p
@@ -49,7 +51,7 @@ func (p *packer) Write(data []byte) (int, error) {
 	return n, err
 }
 
-// Close sends the rest, in at least one message.
+// Close sends the remaining data. It sends at least one message.
 func (p *packer) Close() error {
 	if err := p.frames.Frame(); err != nil {
 		return err

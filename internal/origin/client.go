@@ -31,8 +31,8 @@ type Client struct {
 	Setup *originpb.GetSetupResponse
 
 	stub  originpb.OriginServiceClient
-	reads *semaphore.Weighted // each keeps a file open on the origin
-	sent  atomic.Int64        // see packer
+	reads *semaphore.Weighted // limits reads, as each keeps a file open on the origin
+	sent  atomic.Int64        // see packer.ofRun
 	mirror
 }
 
@@ -43,13 +43,13 @@ func Connect(ctx context.Context, conn grpc.ClientConnInterface, temp string) (_
 	return c, err
 }
 
-// errorKinds has the kind of each answer that a retry would get, too.
+// errorKinds maps the status codes of permanent errors to error kinds.
 var errorKinds = map[codes.Code]error{
 	codes.NotFound: fs.ErrNotExist, codes.Aborted: bucket.ErrChanged,
 	codes.PermissionDenied: bucket.ErrRefused, codes.FailedPrecondition: bucket.ErrRefused,
 }
 
-// requestError converts the error of a call to that of a bucket, for which the engine blames no record.
+// requestError converts a gRPC error to a bucket error, so that the engine doesn't blame a record for it.
 func requestError(ctx context.Context, path string, err error) error {
 	if err == nil || err == io.EOF {
 		return err
@@ -111,14 +111,14 @@ func (c *Client) read(ctx context.Context, file *originpb.File, offset, length i
 
 // FindRecord implements roots.Origin.
 func (c *Client) FindRecord(ctx context.Context, file bucket.Object, dialect *reader.Dialect, known, cut int64) (int64, error) {
-	if !utf8.ValidString(dialect.Delimiter) { // JSON would change it
+	if !utf8.ValidString(dialect.Delimiter) { // JSON encoding would corrupt the delimiter
 		return 0, errors.ErrUnsupported
 	}
 	encoded, err := json.Marshal(dialect)
 	if err != nil {
 		return 0, err
 	}
-	defer linkwait.On(ctx, linkwait.Origin)() // the answer waits behind data
+	defer linkwait.On(ctx, linkwait.Origin)() // the response queues behind file data
 	r, err := c.stub.FindRecord(ctx, &originpb.FindRecordRequest{File: fileOf(file), Dialect: encoded, Known: known, Cut: cut})
 	return r.GetStart(), requestError(ctx, file.Key, err)
 }
@@ -155,7 +155,7 @@ type upload struct {
 	ctx    context.Context
 	folder string
 	stream originpb.OriginService_StageFileClient
-	next   *originpb.StageFileRequest // without its data
+	next   *originpb.StageFileRequest // the next request, without its data
 	err    error
 }
 
@@ -181,7 +181,7 @@ func (u *upload) Close() error {
 	return requestError(u.ctx, u.folder, err)
 }
 
-// Output shows a program's standard error to the user. It waits for that, so the job can't end first.
+// Output shows a program's standard error to the user. It blocks until that is done, so the job can't end first.
 func (c *Client) Output(ctx context.Context, entry *pb.LogEntry) {
 	_, _ = c.stub.Tell(ctx, &originpb.TellRequest{Output: entry}) // without the origin, the worker ends anyway
 }

@@ -36,7 +36,7 @@ func (s *Server) open(path string) (*os.File, error) {
 	} else if !slices.ContainsFunc(s.config.Inputs(), func(in *source.Scope) bool { return in.Contains(path) }) {
 		return nil, status.Error(codes.PermissionDenied, "it is not a file of the job")
 	}
-	var anywhere *roots.Roots // unlike os.Open, it refuses pipes and devices
+	var anywhere *roots.Roots // a nil Roots allows any path, but unlike os.Open refuses pipes and devices
 	file, err := anywhere.Open(path)
 	return file, statusOf(err)
 }
@@ -107,7 +107,8 @@ func checkVersion(file *os.File, wanted *originpb.File) (*originpb.File, error) 
 	return now, nil
 }
 
-// FindRecord implements OriginService. One search runs on each core, because each may hold a long record.
+// FindRecord implements OriginService. At most one search per core runs at a time, because each search may hold a
+// long record in memory.
 func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) (*originpb.FindRecordResponse, error) {
 	var dialect reader.Dialect
 	err := json.Unmarshal(r.GetDialect(), &dialect)
@@ -129,7 +130,8 @@ func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) 
 	return &originpb.FindRecordResponse{Start: start}, cmp.Or(err, statusOf(unread))
 }
 
-// maxRecordBytes limits the records that FindRecord reads. In a job with longer ones, hosts search by themselves.
+// maxRecordBytes limits the records that FindRecord reads. If a job has longer records, the hosts do the search
+// themselves.
 const maxRecordBytes = 256 << 20
 
 // hasOnlyGrown reports whether a file may grow, and still begins with the wanted version.
@@ -141,8 +143,8 @@ func hasOnlyGrown(file *os.File, wanted *originpb.File) bool {
 	return err == nil && begins
 }
 
-// isOfTable reports whether the wanted file comes from the log of a Delta or Iceberg table, which has no exact
-// times, and whether the file has the size that the log gives.
+// isOfTable reports whether wanted describes a file of a Delta or Iceberg table, and the file has the expected
+// size. A table's log has no exact modification times, so only the size can be compared.
 func isOfTable(now, wanted *originpb.File) bool {
 	return wanted.GetModifiedUnixNanos() == 0 && now.GetSizeBytes() == wanted.GetSizeBytes()
 }

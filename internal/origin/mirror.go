@@ -23,27 +23,29 @@ import (
 	"github.com/millrace/millrace/internal/private"
 )
 
-// mirror is a host's folder for copies of the origin's files. Each has the origin's absolute path below it, and
-// programs run in the copy of the working directory. So relative paths mean the same on both machines.
+// mirror is a host's folder for copies of the origin's files. A copy's path inside the folder is the file's
+// absolute path on the origin. Programs run in the copy of the working directory, so relative paths mean the same
+// on both machines.
 type mirror struct {
 	root   string
 	keepAs string // where the folder goes if programs have written files in it
 
 	mu        sync.Mutex
-	copies    map[string]*copied // those in use, by their path on the origin
-	written   bool               // the user knows that programs write files here
+	copies    map[string]*copied // the copies in use, by their path on the origin
+	written   bool               // the user has been told that programs write files here
 	nextCheck time.Time
 }
 
-// copied is a copy that programs use, or wait for.
+// copied is the state of a copy that programs use or wait for.
 type copied struct {
 	users    int
 	fetching sync.Mutex
-	link     linkwait.Meter // of the fetch
+	link     linkwait.Meter // measures how long the fetch waits for the link
 	version  *originpb.File // as the host's file system has stored it; nil until the copy is complete
 }
 
-// Folders with the files of programs begin with keptPrefix. A later run removes them after keptDays.
+// Folders that keep files written by programs have names that begin with keptPrefix. A later run removes them
+// after keptDays.
 const keptPrefix, keptDays = "millrace-kept-", 7
 
 func newMirror(temp string) mirror {
@@ -54,7 +56,7 @@ func newMirror(temp string) mirror {
 // Path returns the host's path for an absolute path of the origin.
 func (m *mirror) Path(path string) string { return filepath.Join(m.root, path) }
 
-// FetchPrograms makes the working directory, and copies the programs' files for good.
+// FetchPrograms creates the working directory, and copies the programs' files. These copies are never released.
 func (c *Client) FetchPrograms(ctx context.Context) error {
 	if err := os.MkdirAll(c.Path(c.Setup.GetWorkDir()), 0o700); err != nil {
 		return err
@@ -76,7 +78,8 @@ func (c *Client) Borrow(ctx context.Context, file bucket.Object, spelling string
 	return path, func() { c.release(file.Key) }, c.hold(ctx, fileOf(file))
 }
 
-// hold adds a user to a file's copy, also if it fails to make that.
+// hold increments the use count of a file's copy, and fetches the file if necessary. The count stays incremented
+// even if the fetch fails.
 func (c *Client) hold(ctx context.Context, file *originpb.File) (err error) {
 	c.mu.Lock()
 	held := cmp.Or(c.copies[file.GetPath()], &copied{})
@@ -92,7 +95,7 @@ func (c *Client) hold(ctx context.Context, file *originpb.File) (err error) {
 	return err
 }
 
-// fetch copies a file with its time, and describes the copy.
+// fetch copies a file, preserving its modification time, and returns the version of the copy.
 func (c *Client) fetch(ctx context.Context, file *originpb.File) (*originpb.File, error) {
 	from, err := c.read(ctx, file, 0, file.GetSizeBytes())
 	if err != nil {
@@ -119,7 +122,7 @@ func (c *Client) fetch(ctx context.Context, file *originpb.File) (*originpb.File
 	return versionOf(path), nil
 }
 
-// versionOf returns nil for a missing file.
+// versionOf returns the current version of a file, or nil if the file is missing.
 func versionOf(path string) *originpb.File {
 	info, err := os.Stat(path)
 	if err != nil {
@@ -128,7 +131,7 @@ func versionOf(path string) *originpb.File {
 	return Describe(path, info)
 }
 
-// release removes a copy after its last user, unless a program has changed it.
+// release decrements a copy's use count. At zero it removes the copy, unless a program has changed it.
 func (m *mirror) release(path string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -175,11 +178,11 @@ func (c *copied) differsFrom(path string) bool {
 	return c.version != nil && !sameVersion(versionOf(path), c.version)
 }
 
-// checkShare is the inverse of the share of time that CheckWritten may take.
+// checkShare limits the cost of CheckWritten, which spends at most 1/checkShare of the elapsed time on its checks.
 const checkShare = 20
 
-// CheckWritten tells the user once that programs write files here. The user would otherwise expect them on the
-// origin. Call it after each batch.
+// CheckWritten warns the user, once, if programs have written files on this host. The user would otherwise expect
+// those files on the origin. Call it after each batch.
 func (c *Client) CheckWritten(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -195,8 +198,8 @@ func (c *Client) CheckWritten(ctx context.Context) {
 	}
 }
 
-// KeepWritten moves the files that programs have made or changed out of the temporary folder. It also removes those
-// of old runs.
+// KeepWritten moves the files that programs have created or changed out of the temporary folder. It also removes
+// the expired files that earlier runs have kept.
 func (m *mirror) KeepWritten() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -208,7 +211,8 @@ func (m *mirror) KeepWritten() error {
 	return errors.Join(os.Chtimes(m.root, time.Time{}, time.Now()), os.Rename(m.root, m.keepAs))
 }
 
-// removeCopies leaves only the written files in a folder. Whatever it can't remove expires with them.
+// removeCopies removes everything from a folder except the files that programs have written. Files that it can't
+// remove are deleted when the folder expires.
 func (m *mirror) removeCopies(folder string) {
 	entries, _ := os.ReadDir(folder)
 	for _, entry := range entries {
@@ -217,7 +221,7 @@ func (m *mirror) removeCopies(folder string) {
 			_ = os.RemoveAll(path)
 		case entry.IsDir():
 			m.removeCopies(path)
-			_ = os.Remove(path) // if it is empty
+			_ = os.Remove(path) // succeeds only if the folder is empty
 		case !m.isWritten(path):
 			_ = os.Remove(path)
 		}

@@ -37,7 +37,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// content needs several chunks.
+// content is large enough to need several chunks.
 var content = strings.Repeat("0123456789", chunkBytes/4)
 
 // connect returns a host of a job that reads *.txt in a new folder.

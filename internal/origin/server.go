@@ -45,8 +45,8 @@ type Config struct {
 	Logger *slog.Logger
 	// Setup has the settings that all hosts share.
 	Setup *originpb.GetSetupResponse
-	// Programs has the user's spelling for each path in Setup.Programs. The two name different files if ".."
-	// follows a symbolic link.
+	// Programs maps each path in Setup.Programs to the path as the user wrote it. The two paths name different
+	// files if ".." follows a symbolic link.
 	Programs map[string]string
 	// Inputs returns the files of the job's source and tables. A host can read only these and Programs.
 	Inputs func() []*source.Scope
@@ -66,8 +66,8 @@ type Server struct {
 	grpc        *grpc.Server
 	workers     *ssh.Workers
 	serving     sync.WaitGroup
-	searches    *semaphore.Weighted                 // calls of FindRecord
-	sent        atomic.Int64                        // see packer
+	searches    *semaphore.Weighted                 // limits concurrent calls of FindRecord
+	sent        atomic.Int64                        // see packer.ofRun
 	authority   func() (*identity.Throwaway, error) // for the hosts' exchanges in this run
 
 	mu    sync.Mutex // guards the changing fields of hosts
@@ -79,16 +79,16 @@ type host struct {
 	ssh.Host
 	worker string // its worker's name
 
-	incarnation uint64 // of the worker that has attached last; 0 before the first
-	fault       error  // why it was last seen failing
-	unable      bool   // the user knows that it can't run the job
-	full        bool   // the user knows that its disk was full
+	incarnation uint64 // of the most recently attached worker; 0 before the first attaches
+	fault       error  // the host's most recent failure
+	unable      bool   // the user has been told that the host can't run the job
+	full        bool   // the user has been told that the host's disk was full
 }
 
 // Start starts the hosts' workers in the background, for a running coordinator. The caller must call Close.
 func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *Server, err error) {
 	s := newServer(config, c, objects)
-	for _, h := range s.hosts { // a batch that the first hosts can't run waits for the others
+	for _, h := range s.hosts { // mark all as alive, so a batch that the first hosts can't run waits for the rest
 		s.observe(h, gossip.Alive)
 	}
 	if s.workers, err = ssh.Start(ssh.Config{Hosts: config.Hosts, Args: config.Args, Report: s.changed, Logger: config.Logger}); err != nil {
@@ -119,7 +119,7 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 // maxCalls limits the open calls of a connection. It allows a few for each of a worker's slots.
 const maxCalls = 1 << 15
 
-// Close stops the workers, and names the hosts that have never answered. No file is staged afterwards.
+// Close stops the workers, and reports the hosts that never answered. No file is staged after it returns.
 func (s *Server) Close() {
 	s.workers.Close()
 	s.serving.Wait()
@@ -138,18 +138,18 @@ func (s *Server) hostNamed(name string) *host {
 	return s.hosts[slices.IndexFunc(s.hosts, func(h *host) bool { return h.Name == name })]
 }
 
-// caller returns the host of a call. Package ssh, and not the host, sets a connection's address.
+// caller returns the host that made a call. It can trust the connection's address, because package ssh sets it.
 func (s *Server) caller(ctx context.Context) *host {
 	p, _ := peer.FromContext(ctx)
 	return s.hostNamed(p.Addr.String())
 }
 
-// observe gives the coordinator the news that gossip brings in a cluster.
+// observe tells the coordinator whether a host is alive. In a cluster, gossip does this.
 func (s *Server) observe(h *host, opinion gossip.Opinion) {
 	s.coordinator.Observe(gossip.Member{Name: h.worker, Role: gossip.Worker, Incarnation: h.incarnation, Opinion: opinion})
 }
 
-// changed takes a host's new state. The batches of a lost host run elsewhere at once.
+// changed handles a change of a host's state. The batches of a lost host are rescheduled at once.
 func (s *Server) changed(status ssh.Status) {
 	if status.State == ssh.Copying {
 		s.config.Hintf("%s", status)
@@ -173,7 +173,8 @@ func (s *Server) changed(status ssh.Status) {
 	}
 }
 
-// checkRequest keeps a host to its own name, and tells the user if it can't run the job, or its disk is full.
+// checkRequest verifies that a host uses its own worker name. It also tells the user if the host can't run the
+// job, or if the host's disk is full.
 func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionRequest) error {
 	h := s.caller(ctx)
 	s.mu.Lock()
@@ -189,7 +190,7 @@ func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionReques
 			h.unable = true
 			s.config.Notef("%s can't run the job: %s", h.Name, o.GetFailure().GetMessage())
 		}
-		if note.HostDiskFull.Caused(o.GetFailure()) && !h.full && len(s.hosts) > 1 { // the only host's error ends the job
+		if note.HostDiskFull.Caused(o.GetFailure()) && !h.full && len(s.hosts) > 1 { // with a single host, the error ends the job anyway
 			h.full = true
 			s.config.Notef("%s: %s", h.Name, o.GetFailure().GetMessage())
 		}
@@ -211,7 +212,8 @@ func (s *Server) GetSetup(ctx context.Context, _ *originpb.GetSetupRequest) (*or
 	return setup, err
 }
 
-// errOthersLease refuses a lease that a host has learned as a holder. A host's seal doesn't depend on its certificate.
+// errOthersLease is the error for a host that presents another worker's lease, which it may have seen as a holder.
+// The lease's seal doesn't prevent this, because a host's seal isn't bound to its certificate.
 var errOthersLease = rpc.Errorf(api.Forbidden, "a host may use only its own leases")
 
 // permit authorizes a host's call of the store.

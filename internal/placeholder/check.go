@@ -20,14 +20,14 @@ var (
 	codeInIndex = regexp.MustCompile(`(?s)(^|[^\s:,\[])\[.*` + expansion + `.*\]`)
 	// codeInArray matches ($(…)), which bash's declare and local run.
 	codeInArray = regexp.MustCompile(`(?s)^(\w+\+?=)?\(.*` + expansion + `.*\)$`)
-	// arraySyntax matches the outline of a script that may itself put a value into those brackets.
+	// arraySyntax matches the outline of a script that may itself put a value into an array or an array index.
 	arraySyntax = regexp.MustCompile(`\w\[[^\]]*[$` + valueMark + `]|\w=["']?\(`)
 	anyCode     = regexp.MustCompile(expansion)
 )
 
-// check returns an error for a value that the command can't get safely.
+// check returns an error if a value can't be passed to the command safely.
 func (c *Command) check(v Values) error {
-	var joined strings.Builder // a script may put values together
+	var joined strings.Builder // checked as a whole, because a script may concatenate values
 	isArray := false
 	for _, w := range c.words {
 		for _, h := range w.holes {
@@ -62,7 +62,7 @@ func (c *Command) checkValue(h hole, value string) error {
 	return nil
 }
 
-// plainPunctuation means the same to a shell with and without quotes.
+// plainPunctuation lists the punctuation that a shell treats the same with and without quotes.
 const plainPunctuation = "_./:=,@%+-"
 
 func isSyntax(c rune) bool {

@@ -13,20 +13,20 @@ type Command struct {
 	// Out describes the command's {out}; nil if it has none.
 	Out *Out
 
-	// words are ready to run. In written, the scripts still have their own quotes.
+	// words is the command as it is run. written is the same command with its scripts' original quoting.
 	words, written []word
-	// isScript means that the user has written only the last word.
+	// isScript means that the user wrote only the script, which is the last word.
 	isScript bool
 	// parser is a program that parses values as shell code, such as eval or ssh. It is empty if there is none.
 	parser string
-	// shells get values as parameters.
+	// shells lists the shells that get values as parameters.
 	shells []string
 	// usesArrays means that a script may put a value into an array or its index.
 	usesArrays bool
 }
 
-// New is Parse for a program that gets its item as arguments. If no placeholder stands for the item, the command
-// gets {} at its end.
+// New is like Parse, for a program that gets its item as arguments. If no placeholder refers to the item, New
+// appends {} to the command.
 func New(argv []string, shell bool, names Names) (_ *Command, err error) {
 	namesItem := func(text string) bool { return slices.ContainsFunc(names.parse(text).holes, hole.isOfItem) }
 	switch argv = slices.Clone(argv); {
@@ -41,8 +41,8 @@ func New(argv []string, shell bool, names Names) (_ *Command, err error) {
 	return Parse(argv, shell, names)
 }
 
-// Parse parses a program and its arguments. With shell, the last argument is a script. The error continues a
-// sentence about the command.
+// Parse parses a program and its arguments. If shell is true, the last argument is a script. The error's text is a
+// sentence without its subject, such as "has a placeholder in its first word".
 func Parse(argv []string, shell bool, names Names) (_ *Command, err error) {
 	if len(argv) == 0 {
 		return nil, errors.New("is empty")
@@ -80,12 +80,12 @@ func (c *Command) UsesFileName() bool { return c.Uses(ofFile) }
 // UsesSlot reports whether the command has {%}.
 func (c *Command) UsesSlot() bool { return c.Uses(slot) }
 
-// Argv returns the program and its arguments for one run. The error is the fault of a value.
+// Argv returns the program and its arguments for one run. It fails only if a value is unacceptable.
 func (c *Command) Argv(v Values) (argv []string, err error) {
 	if err := c.check(v); err != nil {
 		return nil, err
 	}
-	for _, w := range slices.Backward(c.words) { // a script's values go among the words after it
+	for _, w := range slices.Backward(c.words) { // backward, because a script's values go among the words after it
 		if w.shell != "" {
 			argv = w.scriptArgv(v, argv)
 		} else {
@@ -95,7 +95,7 @@ func (c *Command) Argv(v Values) (argv []string, err error) {
 	return argv, nil
 }
 
-// arguments returns the arguments for a word that is no script.
+// arguments returns the arguments for a word that is not a script.
 func (w word) arguments(v Values) []string {
 	if w.isAlone() {
 		return w.holes[0].values(v)
@@ -119,10 +119,10 @@ func (v Values) Describe() string {
 
 // scriptArgv returns a script and its arguments: $0, the values, and the rest of its own arguments.
 //
-// The script first moves the values to variables, because its functions have their own parameters.
+// The script first moves the values to variables, because shell functions have their own parameters.
 // ${v+"${v}"} is one word both inside and outside double quotes. Without the inner braces, the login shell
-// of sudo -i would expand the variable to nothing. Each value travels behind an underscore, so
-// that a program around the shell, such as find, can't take it for its own syntax.
+// of sudo -i would expand the variable to nothing. Each value is prefixed with an underscore, so that
+// a program that starts the shell, such as find, can't mistake the value for its own syntax.
 func (w word) scriptArgv(v Values, own []string) []string {
 	var values []string
 	var prologue strings.Builder
@@ -150,7 +150,7 @@ func (w word) scriptArgv(v Values, own []string) []string {
 
 // Mistake is a misplaced placeholder.
 type Mistake struct {
-	// Problem says what the command has, and Advice what to write.
+	// Problem describes the mistake in the command. Advice says what to write instead.
 	Problem, Advice string
 }
 

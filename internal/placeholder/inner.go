@@ -6,11 +6,11 @@ import (
 	"strings"
 )
 
-// This file finds the programs in a command that take shell code as arguments. It reads outlines: words
-// in which these marks stand for the texts that are known only when the command runs.
+// This file finds the programs in a command that take shell code as arguments. It works on outlines. An outline is
+// a word in which the marks below replace any text that is known only at run time.
 const (
 	valueMark    = "\x00" // a placeholder
-	derivedMark  = "\x01" // a text that a script may have made of a value
+	derivedMark  = "\x01" // text that a script may have derived from a value
 	variableMark = "\x02" // a script's variable
 )
 
@@ -35,7 +35,7 @@ func isShell(program string) bool {
 	return false
 }
 
-// startsNothing reports whether a program is known to take the name of a shell as mere text.
+// startsNothing reports whether a program is known to treat a shell's name in its arguments as plain text.
 func startsNothing(program string) bool {
 	return slices.Contains([]string{
 		"echo", "printf", "grep", "egrep", "fgrep", "zgrep", "rg", "which", "ls", "cat", "cd", "cp", "mv", "mkdir", "tee",
@@ -54,7 +54,7 @@ func shellOptions(args []string) (letters string, operand int) {
 		case strings.HasPrefix(arg, "-o") && len(arg) > len("-oeuxc"): // zsh and ksh accept -opipefail
 		case strings.HasPrefix(arg, "-") || strings.HasPrefix(arg, "+"):
 			letters += arg[1:]
-			operand += strings.Count(strings.ToLower(arg), "o") // each takes a name
+			operand += strings.Count(strings.ToLower(arg), "o") // each -o or -O takes an option name
 		default:
 			return letters, operand
 		}
@@ -89,13 +89,14 @@ func readsCode(command []string, first bool) bool {
 	return false
 }
 
-// isPipe reports whether a shell with these operands reads its script from a pipe. An outline has no <(…).
+// isPipe reports whether a shell with these operands reads its script from a pipe. It needn't look for <(…), which
+// never appears in an outline.
 func isPipe(operands []string) bool {
 	return len(operands) == 0 || operands[0] == "/dev/stdin" || path.Base(path.Dir(operands[0])) == "fd"
 }
 
-// codeOf returns the arguments of a command that are parsed as shell code. A name that is also a common
-// argument counts only if it is the first word.
+// codeOf returns the arguments of a command that are parsed as shell code. Program names that are also common
+// arguments, such as "watch", are recognized only as the first word.
 func codeOf(command []string, first bool) []string {
 	if at := scriptIndex(command); at > 0 {
 		return command[at : at+1]
@@ -129,7 +130,8 @@ func codeOf(command []string, first bool) []string {
 
 func isOption(arg string) bool { return strings.HasPrefix(arg, "-") }
 
-// operands returns the arguments after the leading options. The given options take a value.
+// operands returns the arguments after the leading options. The parameters letters and long list the options that
+// take a value.
 func operands(args []string, letters string, long ...string) []string {
 	for len(args) > 0 && isOption(args[0]) {
 		takesNext := strings.IndexAny(args[0], letters) == len(args[0])-1 || slices.Contains(long, args[0])
@@ -172,7 +174,8 @@ func (c *Command) findScripts() (err error) {
 	for i := 0; i < len(outlines) && c.parser == "" && !startsNothing(outlines[0]); i++ {
 		at := i + scriptIndex(outlines[i:])
 		losesValues := at > i && slices.ContainsFunc(outlines[:i], func(program string) bool {
-			// Values follow $0, which xargs may append. systemd-run expands the script's variables itself.
+			// xargs may append $0, which must come before the values. systemd-run expands the script's variables
+			// itself.
 			return path.Base(program) == "xargs" && at == len(outlines)-1 || path.Base(program) == "systemd-run"
 		})
 		if at == i || losesValues || len(c.words[at].holes) == 0 || outlines[at] == valueMark {
@@ -189,7 +192,7 @@ func (c *Command) findScripts() (err error) {
 	return nil
 }
 
-// inspectScript notes the programs of a script that could run a value.
+// inspectScript records the programs in a script that could run a value as code.
 func (c *Command) inspectScript(outline string) {
 	c.usesArrays = c.usesArrays || arraySyntax.MatchString(outline)
 	for _, command := range commandsOf(outline) {
@@ -202,7 +205,7 @@ func (c *Command) inspectScript(outline string) {
 	}
 }
 
-// inspect notes whether the first word of a command is a program that could run a value.
+// inspect records whether the first word of a command is a program that could run a value as code.
 func (c *Command) inspect(command []string, first bool) {
 	switch code := codeOf(command, first); {
 	case slices.Equal(code, []string{valueMark}): // the user means the value as a command
@@ -213,7 +216,8 @@ func (c *Command) inspect(command []string, first bool) {
 	}
 }
 
-// noteShell notes a shell that gets values. Behind another program, sh may be a container's, and so bash.
+// noteShell records a shell that gets values. If another program starts sh, it is treated as bash, because it may
+// be a container's sh.
 func (c *Command) noteShell(program string, first bool) {
 	if !first && path.Base(program) == "sh" {
 		program = "bash"

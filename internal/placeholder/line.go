@@ -32,7 +32,7 @@ func (w word) script(v Values) string {
 	})
 }
 
-// quote returns values as the current place of a script needs them.
+// quote quotes values as needed at the current position in a script.
 func (q *quoting) quote(values []string) string {
 	switch text := strings.Join(values, " "); {
 	case q.in(single):
@@ -47,7 +47,7 @@ func (q *quoting) quote(values []string) string {
 	return quoteAll(values)
 }
 
-// withBackslashes escapes some characters. The backslash must be the first of them.
+// withBackslashes escapes the characters in special, which must begin with the backslash.
 func withBackslashes(text, special string) string {
 	for _, c := range special {
 		text = strings.ReplaceAll(text, string(c), `\`+string(c))

@@ -61,16 +61,16 @@ func (v Values) dir() string {
 	return DirOf(v.path(), "")
 }
 
-// DirOf returns the value of {dir} for a file below a folder. Without a folder, that of a URL begins with its
-// bucket or host.
+// DirOf returns the value of {dir} for a file below a folder. If folder is empty and the file is a URL, the value
+// begins with the URL's bucket or host.
 func DirOf(file, folder string) string {
 	dir, _ := path.Split(strings.TrimRight(location.WithoutQuery(file), "/"))
 	below := location.Of(strings.TrimPrefix(dir, strings.TrimSuffix(folder, "/")))
 	return strings.Trim(below.Bucket+"/"+below.Key, "/")
 }
 
-// WithFile returns the values for a later run over a file that this run has made. The columns, {#} and {dir} stay.
-// So does {stem}, unless the file is one of a folder's.
+// WithFile returns the values for a later run whose item is a file that this run has made. The columns, {#} and
+// {dir} keep their values. {stem} also keeps its value, unless inFolder is true.
 func (v Values) WithFile(path string, inFolder bool) Values {
 	next := Values{Whole: []string{path}, Columns: v.Columns, Number: v.Number, Paths: true, Dir: v.dir()}
 	if !inFolder {
@@ -94,7 +94,8 @@ func (n Names) OutputName(pattern string, v Values) string {
 	return path.Clean(w.fill(func(h hole) string { return strings.Join(h.texts(v), " ") }))
 }
 
-// ColumnsIn returns the column of each placeholder in an output's name. The built-in ones come from pathColumn.
+// ColumnsIn returns the column of each placeholder in an output's name. For built-in placeholders, it returns
+// pathColumn.
 func (n Names) ColumnsIn(pattern string, pathColumn int) (columns []int) {
 	for _, h := range n.parse(pattern).holes {
 		if h.column < 0 {

@@ -11,9 +11,9 @@ import (
 type Out struct {
 	// Extension follows {out} in the command, as in {out}.txt. It may be empty. Values.Out must end in it.
 	Extension string
-	// IsFolder means that the command needs it as a folder from the start, as in {out}/%d.png.
+	// IsFolder means that {out} must be an existing folder when the command starts, as in {out}/%d.png.
 	IsFolder bool
-	// FileExtension is Extension, or that of the path inside the folder.
+	// FileExtension equals Extension, or for a folder, the extension of the path inside it.
 	FileExtension string
 }
 
@@ -28,8 +28,9 @@ var (
 	innerPath = regexp.MustCompile(`^"?/(?:[^\s.;&|]*((?:\.[\pL\pN_]+)+))?`)
 )
 
-// takeOut describes the {out} of some words, and makes the extension after it a part of the placeholder. Beside a
-// plain {out}, one with an extension is another file, as in `sort >{out}.tmp && mv {out}.tmp {out}`.
+// takeOut returns a description of the {out} in words, and makes the extension that follows {out} part of the
+// placeholder. If the words also have a plain {out}, then {out} with an extension is a different file, as in `sort
+// >{out}.tmp && mv {out}.tmp {out}`.
 func takeOut(words []word) (found *Out, _ error) {
 	var following []*string
 	var extensions []string

@@ -1,6 +1,6 @@
-// Package placeholder puts an item's values into a command line or an output's name, in place of {}, {1}, {stem}
-// and their like. A value never chooses the program, and reaches the shells that the command names only as data.
-// The package doesn't decide which commands have placeholders, or where the values come from.
+// Package placeholder substitutes an item's values for {}, {1}, {stem} and similar placeholders in a command line
+// or an output's name. A value never selects the program to run, and any shell in the command receives values only
+// as data. The package doesn't decide which commands have placeholders, or where the values come from.
 package placeholder
 
 import (
@@ -32,7 +32,7 @@ type Values struct {
 	stem string // stands for {stem}, unless it is empty
 }
 
-// The columns of the built-in placeholders.
+// The pseudo column numbers of the built-in placeholders.
 const (
 	whole = -1 - iota
 	number
@@ -41,7 +41,7 @@ const (
 	ofFile // {name}, {stem}, {ext} and {dir}
 )
 
-// builtIn has the placeholders that take no part of a path.
+// builtIn maps the built-in placeholders that take no path suffix, such as "/" or ".", to their columns.
 var builtIn = map[string]int{"{#}": number, "{%}": slot, "{name}": ofFile, "{stem}": ofFile, "{ext}": ofFile, "{dir}": ofFile}
 
 // hole is a placeholder, with the literal text before it.
@@ -49,7 +49,7 @@ type hole struct {
 	before string
 	text   string // as written
 	column int
-	part   string // of a path: one of parts
+	part   string // selects a part of a path; an element of parts
 	// integer means that a shell would evaluate the value as an expression.
 	integer bool
 }
@@ -57,7 +57,8 @@ type hole struct {
 // parts are the suffixes that select a part of a path.
 var parts = []string{"", "/.", "//", "/", "."}
 
-// resolve returns the placeholder that a text in braces stands for. A column wins over a built-in name.
+// resolve returns the placeholder that a text in braces stands for. A column takes precedence over a built-in
+// name.
 func (n Names) resolve(text string) (hole, bool) {
 	column, isBuiltIn := builtIn[text]
 	if isBuiltIn && column != ofFile {
@@ -77,13 +78,13 @@ func (n Names) resolve(text string) (hole, bool) {
 	return hole{text: text, column: column}, isBuiltIn
 }
 
-// isBuiltInWord reports whether a placeholder is built in, and yet looks like a column.
+// isBuiltInWord reports whether a placeholder is built in but looks like a column name, such as {stem} or {out}.
 func (h hole) isBuiltInWord() bool { return h.column == ofFile || h.column == out }
 
-// isOfItem reports whether a placeholder tells a program which item it has.
+// isOfItem reports whether a placeholder refers to the item. All placeholders do, except {%} and {out}.
 func (h hole) isOfItem() bool { return h.column != slot && h.column != out }
 
-// index finds a column by its name, or else by its number from 1; -1 if there is none.
+// index finds a column by its name, or else by its 1-based number. It returns -1 if there is no such column.
 func (n Names) index(name string) int {
 	if i := slices.Index(n, name); i >= 0 {
 		return i
@@ -152,7 +153,8 @@ func In(text string) (found []string) {
 	return found
 }
 
-// Uses reports whether a text refers to a column. A placeholder such as {stem} refers to an item's only one.
+// Uses reports whether a text refers to a column. If the item has only one column, placeholders such as {stem}
+// refer to that column.
 func (n Names) Uses(text string, column int) bool {
 	return slices.ContainsFunc(n.parse(text).holes, func(h hole) bool { return h.column == column || h.column == ofFile && len(n) == 1 })
 }
@@ -162,8 +164,8 @@ func Any(text string) bool { return len(Names(nil).parse(text).holes) > 0 }
 
 var anyNamed = regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`)
 
-// Named returns the names in braces that may be columns, such as that of {rate}, and not those of awk's {print} or
-// curl's %{url}.
+// Named returns the names in braces that may be columns, such as "rate" for {rate}. It skips other programs'
+// syntax, such as awk's {print} or curl's %{url}.
 func Named(text string) (names []string) {
 	for _, found := range anyNamed.FindAllStringSubmatch(text, -1) {
 		isLikelyBuiltIn := slices.Contains([]string{"line", "out", "stem", "ext", "dir"}, found[1])
@@ -178,7 +180,8 @@ func isAwk(text string) bool { return slices.Contains([]string{"{print}", "{next
 
 var bracesOrVariable = regexp.MustCompile(`\$?` + braces.String())
 
-// Escape returns a text without placeholders. Unescape reverses it.
+// Escape doubles the braces of anything that looks like a placeholder, which makes it literal. Unescape reverses
+// it.
 func Escape(text string) string {
 	return bracesOrVariable.ReplaceAllStringFunc(text, func(found string) string {
 		if !wordInBraces.MatchString(found) {
@@ -225,7 +228,7 @@ func (h hole) texts(v Values) (texts []string) {
 	return texts
 }
 
-// values returns the texts of a placeholder as a program needs them.
+// values is like texts, but makes paths safe to use as arguments: for example, -x becomes ./-x.
 func (h hole) values(v Values) []string {
 	values := h.texts(v)
 	isPath := v.Paths && h.column < 0 || h.column == ofFile

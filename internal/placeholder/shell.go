@@ -13,7 +13,7 @@ var (
 	beforeCommand = regexp.MustCompile(`(^|[^\\])[;&|\n](\s*\w+=\S*)*$`)
 )
 
-// ErrNoPlace is the error for a script without placeholders, to which no value can be appended.
+// ErrNoPlace is the error for a script that has no placeholders and can't have a value appended.
 var ErrNoPlace error = &Mistake{"has no place for the value at its end", "write {} where the value belongs"}
 
 // withItem returns a script with {} at its end.
@@ -26,7 +26,7 @@ func withItem(script string) (string, error) {
 	return script + " {}", nil
 }
 
-// newScript changes the quotes of a shell's script, so that a variable expands at each placeholder.
+// newScript adjusts the quoting of a shell script, so that a variable can be expanded at each placeholder.
 func newScript(w word, shell string) (word, error) {
 	if inFirstWord.MatchString(w.holes[0].before) {
 		return w, ErrFirstWord
@@ -70,11 +70,12 @@ const (
 	literalDocument
 )
 
-// quoting follows the constructs of a script. If it misreads one, the program gets a variable's name or
-// stray quotes, but the shell still parses no value.
+// quoting tracks the open constructs while a script is scanned. If it misreads a construct, the program gets a
+// variable's name or stray quotes, but the shell still never parses a value as code.
 type quoting struct {
 	open []construct
-	// delimiter ends the latest here-document. Next is that document until its first line begins.
+	// delimiter is the delimiter of the latest here-document. next holds that document's construct until the
+	// document's first line begins.
 	delimiter string
 	next      []construct
 	inWord    bool
@@ -111,7 +112,7 @@ func (q *quoting) inArithmetic() bool {
 	return false
 }
 
-// read reads the text up to a placeholder, and reports whether it ends in a backslash that escapes.
+// read scans the text up to a placeholder, and reports whether it ends in an escaping backslash.
 func (q *quoting) read(text string) (escaping bool) {
 	at := 0
 	for at < len(text) {
@@ -121,14 +122,14 @@ func (q *quoting) read(text string) (escaping bool) {
 	return at > len(text)
 }
 
-// advance is token, and also notes whether a word has begun.
+// advance is like token, but also records whether a word has begun.
 func (q *quoting) advance(text string) int {
 	n := q.token(text)
 	q.inWord = strings.IndexByte(" \t\n;&|(", text[0]) < 0
 	return n
 }
 
-// token reads the start of a text, and returns how many bytes it has used.
+// token scans the first token of a text, and returns its length in bytes.
 func (q *quoting) token(text string) int {
 	switch c := text[0]; {
 	case q.in(single), q.in(dollarSingle) && c != '\\':
@@ -159,7 +160,7 @@ func (q *quoting) token(text string) int {
 
 var hereDocument = regexp.MustCompile(`^<<-?[ \t]*(["'\\]?)([\w.-]+)["']?`)
 
-// unquoted is token for the syntax that quotes turn off.
+// unquoted is like token, for syntax that is recognized only outside quotes.
 func (q *quoting) unquoted(text string) int {
 	switch c := text[0]; {
 	case c == '\'':

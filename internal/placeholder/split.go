@@ -15,8 +15,8 @@ var (
 	keywords = []string{"if", "then", "elif", "else", "while", "until", "do", "!", "{", "time", "command", "builtin", "exec", "-p"}
 )
 
-// commandsOf splits the outline of a script into its simple commands, including those in $(…). They have
-// no quotes and redirections, and begin with their programs.
+// commandsOf splits the outline of a script into its simple commands, including the commands in $(…). Quotes and
+// redirections are removed, and each command begins with its program.
 func commandsOf(outline string) [][]string {
 	s := splitter{levels: []*level{{}}, storesValue: indirectAssignment.MatchString(outline)}
 	for text := outline; text != ""; {
@@ -48,10 +48,10 @@ type level struct {
 	words      []string
 	word       []byte
 	redirected bool   // the word names a file
-	output     string // the mark for the substitution's text; empty if it is independent of values
+	output     string // the mark that replaces the substitution's output; empty if no value affects it
 }
 
-// take reads the start of a text, and returns how many bytes it has used.
+// take consumes the start of a text, and returns the number of bytes consumed.
 func (s *splitter) take(text string) int {
 	q, l, c := &s.quoting, s.levels[len(s.levels)-1], text[0]
 	depth, inSubstitution := len(q.open), q.in(substitution, backquotes)
@@ -77,7 +77,7 @@ func (s *splitter) take(text string) int {
 		l.endWord()
 	case len(q.open) != depth, q.in(comment, document, literalDocument), text[:n] == "\\\n":
 	case text[:n] == `\"` && q.in(backquotes) && depth > 1 && q.open[depth-2] == double:
-		l.add(derivedMark) // it is a quote here, which quoting doesn't follow
+		l.add(derivedMark) // here \" acts as a quote, which the quoting type doesn't track
 	case c == '$' && !q.in(single, dollarSingle) && variable.MatchString(text):
 		found := variable.FindStringSubmatch(text)
 		l.add(outlineOfVariable(found[1] + found[2]))

@@ -11,7 +11,7 @@ import (
 type Items struct {
 	// Names are their columns or lists.
 	Names Names
-	// Files means that each item is a file. It may still have the columns of the run that has made it.
+	// Files means that each item is a file. The item may still have the columns of the run that made the file.
 	Files bool
 }
 
@@ -21,8 +21,9 @@ var repeated = regexp.MustCompile(`([\])]|\\\w)\{\d+\}$`)
 // perl matches GNU parallel's {= … =}.
 var perl = regexp.MustCompile(`(?:^|[^{])(\{=[^{}]*=\})`)
 
-// CheckCommand returns a *Mistake if a command line has a word in braces that is no placeholder, or that may as well
-// be the program's own syntax. Left as text, `mv {} done/{nmae}` would move all files to one name.
+// CheckCommand returns a *Mistake if a command line has a word in braces that is not a placeholder, or that could
+// also be the program's own syntax. If such words were left as text, `mv {} done/{nmae}` would move all files to
+// one name.
 func (it Items) CheckCommand(line string) error {
 	if found := perl.FindStringSubmatch(line); found != nil {
 		return it.unknown(found[1])
@@ -32,7 +33,7 @@ func (it Items) CheckCommand(line string) error {
 	for i, w := range words {
 		texts[i] = string(w.text)
 	}
-	script := -1 // the quotes around the script of `sh -c` say nothing about its braces
+	script := -1 // the index of the script of `sh -c`, which is checked without its outer quotes
 	for i, w := range words {
 		err := it.checkWord(w)
 		if i == script && len(w.text) < len(line) {
@@ -69,7 +70,8 @@ func (it Items) checkWord(w quotedWord) error {
 	return nil
 }
 
-// CheckName is CheckCommand for the pattern of an output's name, in which all braces must be placeholders.
+// CheckName is like CheckCommand, for the pattern of an output's name. All braces in a pattern must be
+// placeholders.
 func (it Items) CheckName(pattern string) error {
 	for _, span := range braces.FindAllStringIndex(pattern, -1) {
 		switch h, known := it.Names.resolve(pattern[span[0]:span[1]]); {
@@ -86,7 +88,8 @@ func (it Items) CheckName(pattern string) error {
 	return nil
 }
 
-// haveValue reports whether the items have a value for a placeholder. A row of several columns is no path.
+// haveValue reports whether the items have a value for a placeholder. A row with several columns is not a path, so
+// it has no {name} or {stem}.
 func (it Items) haveValue(h hole) bool { return h.column != ofFile || it.Files || len(it.Names) <= 1 }
 
 func (it Items) unknown(text string) error {

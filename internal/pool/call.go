@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	// maxOutputBytes bounds each output of one call.
+	// maxOutputBytes limits the standard output and the standard error of one call.
 	maxOutputBytes = 4 << 20
-	// outputWait is how long a process that the program has left behind may keep the outputs open.
+	// outputWait is how long Call waits for a leftover child of the program to close the output pipes.
 	outputWait = 5 * time.Second
 )
 
@@ -22,7 +22,7 @@ func Call(ctx context.Context, env []string, program string, args ...string) (te
 	var stdout, stderr output
 	cmd := exec.CommandContext(ctx, program, args...)
 	cmd.Env, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = env, &stdout, &stderr, outputWait
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // Ctrl-C is for the pool, which drains the workers
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // shield the program from Ctrl-C, which the pool handles
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	if err = cmd.Run(); err != nil {
 		err = cmp.Or(stdout.err, ctx.Err(), err)

@@ -18,7 +18,8 @@ const (
 	firstPause, longestPause = 10 * time.Second, 10 * time.Minute
 	// longestTrial bounds state.trial.
 	longestTrial = 30 * time.Second
-	// The allocations are listed often after a change, and ever more seldom while nothing happens.
+	// The interval between listings of the allocations is listOften after a change, and grows to listSeldom while
+	// nothing happens.
 	listOften, listSeldom = 2 * time.Second, 30 * time.Second
 	// listLag is how long a new allocation may be missing from the list.
 	listLag = 10 * time.Second
@@ -26,18 +27,21 @@ const (
 	slowHost = 5 * time.Second
 	// lostAfter is how long a worker may be detached before it is replaced.
 	lostAfter = 30 * time.Second
-	// recovery is how long nothing is cancelled after an outage. A new leader wants too few workers
-	// at first, and a place in a queue is valuable.
+	// recovery is how long the pool cancels nothing after an outage. A new leader asks for too few workers at
+	// first, and cancelling would lose an allocation's place in the queue.
 	recovery = 15 * time.Second
-	// lull is how long pending workers stay while jobs want fewer. Each new stage wants few at first.
+	// lull is how long pending workers are kept after demand drops. Each new stage needs only a few workers at
+	// first.
 	lull = 30 * time.Second
-	// longestEnding is how long the pool waits to learn why an allocation ends.
+	// longestEnding is how long the pool waits to learn why an allocation is ending.
 	longestEnding = time.Minute
-	// maxRevoked bounds site.revoked. Beyond it, the cluster manager seems to revoke every worker.
+	// maxRevoked bounds site.revoked. Beyond this limit, the pool assumes that the cluster manager revokes every
+	// worker.
 	maxRevoked = 5
 )
 
-// state is the pool's memory. A new process rebuilds all but the pauses from one list and one answer.
+// state is everything that the pool remembers. A new process can rebuild it, except for the pauses, from one list
+// of allocations and one answer of the coordinator.
 type state struct {
 	min, max int
 	// trial is how long a worker must stay attached for its start to count as a success.
@@ -46,14 +50,14 @@ type state struct {
 	sites    []*site
 	members  []*member // oldest first
 	wanted   int
-	attached map[string]string // the workers' names, by their letters
+	attached map[string]string // the workers' names, keyed by their random suffix (see letters)
 
 	bad []string // the hosts to avoid, the latest last
-	// unavoidable is a bad host that the cluster manager has chosen although it should not; or "".
+	// unavoidable is a bad host that the cluster manager chose despite being asked to avoid it, or "".
 	unavoidable string
 
 	listedAt, changedAt, outageAt time.Time
-	neededAt                      time.Time // when there last was no surplus
+	neededAt                      time.Time // the last time at which there was no surplus
 }
 
 // site is a host, or the whole cluster manager. A failed start pauses only its own site.
@@ -74,8 +78,8 @@ type member struct {
 	startedAt           time.Time
 	runningAt           time.Time // when it was first listed as running
 	endingAt            time.Time // when it was first listed as ending
-	firstSeen, lastSeen time.Time // as an attached worker
-	// onTrial means that its end would be a failed start.
+	firstSeen, lastSeen time.Time // when it was first and last seen as an attached worker
+	// onTrial means that it counts as a failed start if the allocation ends now.
 	onTrial bool
 }
 
@@ -87,7 +91,8 @@ type start struct {
 }
 
 func newState(c Config) *state {
-	// A healthy worker stays for at least its idle time. The pool sees it come and go up to a round late.
+	// A healthy worker stays attached for at least its idle time, so the trial must be shorter. The pool may see
+	// it attach and leave up to a round late.
 	s := &state{min: c.Min, max: c.Max, trial: min(c.idleExit(false)*3/4-2*round, longestTrial)}
 	for _, host := range c.Hosts {
 		s.sites = append(s.sites, &site{host: host})
@@ -118,7 +123,7 @@ func (s *state) answered(now time.Time, wanted int, workers []string) {
 	}
 }
 
-// letters returns the end of a name, which a worker shares with its allocation.
+// letters returns the random suffix of a name. A worker and its allocation have the same suffix.
 func letters(name string) string { return name[strings.LastIndexByte(name, '-')+1:] }
 
 // namePattern returns the --name for the worker of an allocation.
@@ -128,7 +133,7 @@ func namePattern(allocation string) string {
 
 func (s *state) isAttached(m *member) bool { return s.attached[letters(m.Worker)] != "" }
 
-// avoid records the hosts that the coordinator holds to be bad.
+// avoid records the hosts that the coordinator considers bad.
 func (s *state) avoid(hosts []string) {
 	if s.bad = hosts; !slices.Contains(hosts, s.unavoidable) {
 		s.unavoidable = ""
@@ -155,14 +160,15 @@ func (s *state) usableHosts(now time.Time) (hosts []string) {
 	return hosts
 }
 
-// excuse records that a worker's end will be no failed start.
+// excuse records that a worker's exit must not count as a failed start.
 func (s *state) excuse(worker string) {
 	for _, m := range s.members {
 		m.onTrial = m.onTrial && letters(m.Worker) != letters(worker)
 	}
 }
 
-// seen records that a worker is attached. A success ends the pause if the start followed the failure.
+// seen records that a worker is attached. A worker that passes its trial ends its site's pause, if it was started
+// after the site's last failure.
 func (s *state) seen(now time.Time, m *member) {
 	m.State, m.firstSeen, m.lastSeen = Running, cmp.Or(m.firstSeen, now), now
 	m.site.revoked = 0
@@ -174,7 +180,8 @@ func (s *state) seen(now time.Time, m *member) {
 	}
 }
 
-// unanswered records an outage of the coordinator. Workers that end because of it are not to blame.
+// unanswered records an outage of the coordinator. Workers that exit because of the outage don't count as failed
+// starts.
 func (s *state) unanswered(now time.Time) {
 	s.outageAt, s.changedAt = now, now
 	for _, m := range s.members {
@@ -237,8 +244,8 @@ func (m *member) judgeEnd(now time.Time) {
 	}
 }
 
-// siteOfAdopted returns the site of an allocation that the pool doesn't remember. Among several hosts
-// it is unknown, and the allocation blocks none of them.
+// siteOfAdopted returns the site of an allocation that the pool doesn't remember. If there are several hosts, the
+// site is unknown, so it returns a dummy site and the allocation blocks no host.
 func (s *state) siteOfAdopted() *site {
 	if len(s.sites) > 1 {
 		return &site{}
@@ -260,13 +267,13 @@ func (s *state) started(now time.Time, order start, worker string) {
 	s.members = append(s.members, &member{Allocation: Allocation{Worker: worker}, start: order, startedAt: now, onTrial: true})
 }
 
-// cancelled forgets an allocation. If it has begun to run after all, the next list brings it back.
+// cancelled forgets an allocation. If the allocation has started after all, the next listing restores it.
 func (s *state) cancelled(a Allocation) {
 	s.members = slices.DeleteFunc(s.members, func(m *member) bool { return m.Worker == a.Worker })
 }
 
-// nextStart decides whether to start one more worker. It prefers a host that is not bad, or was so longest
-// ago, and then the site that has failed least.
+// nextStart decides whether to start one more worker, and where. It prefers hosts that are not bad, then the host
+// that was reported as bad longest ago. Ties go to the site that has failed least.
 func (s *state) nextStart(now time.Time) (_ start, ok bool) {
 	all := len(s.attached) + s.count(func(m *member) bool { return !s.isAttached(m) })
 	if s.supply(now) >= s.wanted || all >= s.max {
@@ -296,7 +303,8 @@ func (s *state) isOpen(now time.Time, t *site) bool {
 	case t.pause > 0: // one worker at a time, until one passes its trial
 		return s.count(func(m *member) bool { return m.startedAt.After(t.failedAt) }) == 0
 	}
-	// One worker goes first. It must be seen twice, because a coordinator may accept and then refuse it.
+	// Start a single worker first, and the others once it has been seen twice. Once is not enough, because a
+	// coordinator may accept a worker and then refuse it.
 	return len(s.members) == 0 || s.count(func(m *member) bool { return m.lastSeen.After(m.firstSeen) }) > 0
 }
 
@@ -345,7 +353,7 @@ func (s *state) count(matches func(*member) bool) (n int) {
 	return n
 }
 
-// reason says why workers don't start: the oldest reason of the queue, and the failures.
+// reason explains why workers don't start. It joins the reason of the oldest pending allocation with the failures.
 func (s *state) reason(now time.Time) string {
 	var reasons []string
 	if i := slices.IndexFunc(s.members, func(m *member) bool { return m.State == Pending && m.Reason != "" }); i >= 0 {

@@ -1,19 +1,20 @@
-// Package pool keeps as many workers running as a coordinator wants. It decides when a worker is started
-// or cancelled, and how long to pause after a failed start. An idle worker leaves by itself, unless it must
-// make room for one on another host. A Launcher knows where the machines come from.
+// Package pool keeps as many workers running as a coordinator wants. It decides when a worker is started or
+// cancelled, and how long to pause after a failed start. Idle workers exit by themselves: the pool drains one only
+// to make room for a worker on another host. A Launcher provides the machines.
 package pool
 
 import "context"
 
-// Launcher starts the workers of one pool on a cluster manager. The pool makes one call at a time. An error
-// is shown to the cluster's users, so it holds no secret.
+// Launcher starts the workers of one pool on a cluster manager. The pool makes one call at a time. Errors are
+// shown to the cluster's users, so they must not contain secrets.
 type Launcher interface {
 	// Start asks for a worker, and doesn't wait until it runs.
 	Start(ctx context.Context, w Worker) error
 	// List returns the pool's allocations, oldest first, including those of an earlier process of the same
 	// pool. It may leave out those that have ended.
 	List(ctx context.Context) ([]Allocation, error)
-	// Cancel withdraws a pending allocation. One that has begun to run in the meantime should go on.
+	// Cancel withdraws a pending allocation. If the allocation has started in the meantime, it should keep
+	// running.
 	Cancel(ctx context.Context, a Allocation) error
 }
 
@@ -25,13 +26,14 @@ type TokenPlace interface {
 
 // Worker is a worker to start.
 type Worker struct {
-	// Name names the allocation: the pool's ID, a hyphen and random letters. It is a valid DNS label. The worker
-	// calls itself by its host and the same letters.
+	// Name names the allocation: the pool's ID, a hyphen and random letters. It is a valid DNS label. The worker's
+	// own name consists of its host and the same letters.
 	Name string
-	// Args follow `millrace worker`. They include the name, and hold no secret. The launcher adds --token,
-	// and --host if it knows the machine by another name than the machine does.
+	// Args follow `millrace worker`. They include the name, and contain no secrets. The launcher adds --token. It
+	// also adds --host if its name for the machine differs from the machine's own.
 	Args []string
-	// Host is the one of Config.Hosts that gets the worker. It is empty if the cluster manager chooses.
+	// Host is the element of Config.Hosts on which to start the worker. It is empty if the cluster manager
+	// chooses.
 	Host string
 	// Avoid lists bad hosts, the latest last. The cluster manager should choose another, if it has one.
 	Avoid []string
@@ -44,7 +46,8 @@ type Allocation struct {
 	// Worker is the Name of its Worker.
 	Worker string
 	State  State
-	// Reason says why a pending allocation waits. For an ended one, it is the worker's last line. It may be empty.
+	// Reason says why a pending allocation waits. For an ended allocation, it is the last line of the worker's
+	// log. It may be empty.
 	Reason string
 	// Revoked means that a person or the cluster manager has ended the allocation, as by scancel or preemption.
 	Revoked bool

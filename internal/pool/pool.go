@@ -22,14 +22,14 @@ const (
 	startsPerRound = 10
 	// The timeouts of one call.
 	clusterTimeout, launcherTimeout = 10 * time.Second, time.Minute
-	// A token outlasts several failed renewals.
+	// A token is valid long enough to survive several failed renewals.
 	tokenValid, renewEvery = time.Hour, 10 * time.Minute
 	// retryAfter is the pause after a failure to list the allocations or to renew the token.
 	retryAfter = 10 * time.Second
-	// The defaults of Config.IdleExit. The workers of Config.Min are replaced when they leave. Their
-	// limit only bounds the cost of a pool that was killed.
+	// The defaults of Config.IdleExit. The workers that make up Config.Min are replaced when they exit, so their
+	// idle limit matters only if the pool is killed: it then bounds the cost.
 	defaultIdleExit, idleExitForMin = 15 * time.Second, 10 * time.Minute
-	// endGrace is how long End waits for workers beyond their drain.
+	// endGrace is how much longer than the drain time End waits for workers.
 	endGrace = 10 * time.Second
 	// maxReasonBytes is the limit of pb.Pool.Reason.
 	maxReasonBytes = 1000
@@ -47,8 +47,8 @@ type Config struct {
 	Kind *pb.WorkerKind
 	// Min and Max bound the number of workers.
 	Min, Max int
-	// Hosts lists machines that take one worker each, and fail independently. The pool chooses among them,
-	// and pauses each by itself. It is empty if a cluster manager chooses the machines.
+	// Hosts lists machines that take one worker each, and fail independently. The pool chooses among them, and
+	// pauses each host separately. It is empty if a cluster manager chooses the machines.
 	Hosts []string
 	// IdleExit is the workers' --idle-exit; 0 for the defaults.
 	IdleExit time.Duration
@@ -84,7 +84,7 @@ func New(config Config, cluster Cluster, launcher Launcher, tokens TokenPlace) *
 	return &Pool{config: config, cluster: cluster, launcher: launcher, tokens: tokens, state: newState(config)}
 }
 
-// Run starts and cancels workers until ctx ends. It outlasts every error.
+// Run starts and cancels workers until ctx ends. It keeps running after any error.
 func (p *Pool) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		if line := p.step(ctx); line != p.said && ctx.Err() == nil {
@@ -122,11 +122,11 @@ func (p *Pool) step(ctx context.Context) string {
 
 // replace drains an idle worker, to make room for one on another host.
 func (p *Pool) replace(ctx context.Context, worker string) {
-	const within = 30 * time.Second // it may have got a batch by now
+	const within = 30 * time.Second // the worker may have received a batch by now
 	ctx, cancel := context.WithTimeout(ctx, clusterTimeout)
 	defer cancel()
 	p.state.excuse(worker)
-	_ = p.cluster.Drain(ctx, worker, within) // the next answer names it again
+	_ = p.cluster.Drain(ctx, worker, within) // if this fails, the next answer names the worker again
 }
 
 // act cancels and starts workers. It starts none without a valid token and a recent list.
@@ -162,7 +162,7 @@ func (p *Pool) reconcile(ctx context.Context) error {
 }
 
 func (p *Pool) start(ctx context.Context, order start) {
-	// An interrupted call could leave an allocation that End doesn't see.
+	// Don't let ctx interrupt the call, which could leave an allocation that End doesn't see.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), launcherTimeout)
 	defer cancel()
 	name := p.config.ID + "-" + strings.ToLower(rand.Text()[:6])
@@ -265,7 +265,8 @@ func (p *Pool) End(ctx context.Context, within time.Duration) error {
 	}
 }
 
-// cancelPending cancels all pending allocations. It returns the number of live ones before that.
+// cancelPending cancels all pending allocations. It returns the number of allocations that were live before the
+// call.
 func (p *Pool) cancelPending(ctx context.Context) (live int, err error) {
 	list, err := p.list(ctx)
 	if err != nil {
@@ -281,7 +282,7 @@ func (p *Pool) cancelPending(ctx context.Context) (live int, err error) {
 	return live, err
 }
 
-// drain drains the attached workers that are not in the set yet. It returns the number of all attached ones.
+// drain drains the attached workers that are not yet in drained. It returns the total number of attached workers.
 func (p *Pool) drain(ctx context.Context, drained map[string]bool, within time.Duration) (int, error) {
 	answer, err := p.report(ctx, false)
 	if err != nil {

@@ -16,7 +16,7 @@ import (
 
 const never = 1000 * time.Hour
 
-// fate is the life of a worker. Its times count from its start.
+// fate describes what happens to a simulated worker. Its times are relative to the worker's start.
 type fate struct {
 	runs, attaches, ends time.Duration
 	refused, revoked     bool
@@ -36,8 +36,8 @@ type fakeWorker struct {
 
 func (w *fakeWorker) past(d time.Duration) bool { return time.Since(w.began) >= d }
 
-// world is a coordinator, a cluster manager and a token's place, in virtual time. The test holds mu
-// except while time passes.
+// world simulates a coordinator, a cluster manager and a TokenPlace, in virtual time. The test holds mu except
+// while time passes.
 type world struct {
 	*testing.T
 	mu       sync.Mutex
@@ -89,7 +89,7 @@ func (w *world) lock() (unlock func()) {
 	return w.mu.Unlock
 }
 
-// after lets time pass, and checks the number of all starts so far.
+// after advances the time, and checks the total number of starts so far.
 func (w *world) after(d time.Duration, starts int) {
 	w.Helper()
 	w.unlocked(func() { <-time.After(d); synctest.Wait() })

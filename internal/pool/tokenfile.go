@@ -7,7 +7,7 @@ import (
 	"path/filepath"
 )
 
-// TokenFile is the path of a TokenPlace that only its owner can read.
+// TokenFile is a TokenPlace that keeps the token in the file at this path. Only the file's owner can read it.
 type TokenFile string
 
 // PutToken replaces the file atomically.

@@ -1,6 +1,6 @@
-// Package private decides whether a file or folder is the user's own, and closes it to other users. It
-// trusts root, who can reach all files anyway. It checks only the last name of a path: the folders above
-// are the user's choice.
+// Package private decides whether a file or folder belongs to the user, and denies other users access to it. It
+// trusts root, who can reach all files anyway. It checks only the last element of a path, because the user has
+// chosen the parent folders.
 package private
 
 import (
@@ -14,7 +14,7 @@ import (
 
 // CheckOwner refuses a file that belongs to another user. The info describes the file at path.
 func CheckOwner(path string, info fs.FileInfo) error {
-	if info.Mode()&fs.ModeDevice != 0 { // only root makes devices, and after sudo the terminal is another user's
+	if info.Mode()&fs.ModeDevice != 0 { // only root creates devices, and after sudo the terminal belongs to another user
 		return nil
 	}
 	if o := ownerOf(info); o.user != 0 && int(o.user) != os.Geteuid() && !isAlias(o, path) {
@@ -34,10 +34,10 @@ func ownerOf(info fs.FileInfo) owner {
 	return owner{uint64(s.Dev), s.Uid}
 }
 
-// aliases is the set of the owners that isAlias has seen on its own files.
+// aliases caches the owners for which isAlias has returned true.
 var aliases sync.Map
 
-// isAlias reports whether this user's new files beside path get the given owner. Some file systems map
+// isAlias reports whether files that this user creates next to path get the given owner. Some file systems map
 // users, such as NFS with root_squash, and SMB.
 func isAlias(o owner, path string) bool {
 	if _, known := aliases.Load(o); known {
@@ -57,8 +57,8 @@ func isAlias(o owner, path string) bool {
 	return true
 }
 
-// CheckFolder is CheckOwner for a folder that Millrace has named. It also refuses a link, so the info must
-// come from Lstat.
+// CheckFolder is like CheckOwner, for a folder whose name Millrace has chosen. It also refuses a symbolic link, so
+// the info must come from Lstat.
 func CheckFolder(path string, info fs.FileInfo) error {
 	if !info.IsDir() {
 		return fmt.Errorf("%s is a link or a file, not a folder", path)
@@ -70,7 +70,7 @@ func CheckFolder(path string, info fs.FileInfo) error {
 // target belongs to another user.
 func Stat(path string) (fs.FileInfo, error) {
 	for len(path) > 1 && os.IsPathSeparator(path[len(path)-1]) {
-		path = path[:len(path)-1] // Lstat would follow the link
+		path = path[:len(path)-1] // with a trailing slash, Lstat would follow the link
 	}
 	info, err := os.Lstat(path)
 	if err == nil {

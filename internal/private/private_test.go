@@ -11,7 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/otheruser"
 )
 
-// linkedFolder enters a new folder that has a "folder" and a "link" to it.
+// linkedFolder changes to a new working directory that contains a folder "folder" and a symbolic link "link" to
+// it.
 func linkedFolder(t *testing.T) {
 	t.Chdir(t.TempDir())
 	if err := errors.Join(os.Mkdir("folder", 0o755), os.Symlink("folder", "link")); err != nil {

@@ -67,7 +67,7 @@ func ClipFailure(f *pb.Failure) *pb.Failure {
 	clipped.Widenings = clipWidenings(f.GetWidenings())
 	if call := f.GetCall(); call != nil {
 		clipped.Call = &pb.PythonCall{Function: Clip(call.GetFunction(), jobspec.MaxPathBytes)}
-		if len(call.GetArgument()) <= MaxArgumentBytes { // a part would be useless
+		if len(call.GetArgument()) <= MaxArgumentBytes { // a truncated argument would be useless
 			clipped.Call.Argument = call.GetArgument()
 		}
 	}

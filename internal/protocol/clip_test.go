@@ -29,7 +29,7 @@ func TestClipKeepsWholeCharacters(t *testing.T) {
 	}
 }
 
-// The coordinator keeps clipped texts, so they must not keep the rest in memory.
+// The coordinator keeps clipped texts, so a clipped text must not keep the original in memory.
 func TestClipReleasesTheRest(t *testing.T) {
 	long := strings.Repeat("x", 1000)
 	if unsafe.StringData(Clip(long, 10)) == unsafe.StringData(long) {

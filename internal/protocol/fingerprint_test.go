@@ -7,8 +7,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// failureGroups holds messages of DuckDB, Python and other programs. Each group is one failure in
-// several records, and different groups are different failures.
+// failureGroups holds messages of DuckDB, Python and other programs. The messages in a group describe the same
+// failure for different records. Different groups are different failures.
 var failureGroups = [][]string{
 	{
 		"Conversion Error: Could not convert string 'lots' to INT32 when casting from source column v (input: /data/a.csv)\n\nLINE 1: SELECT",

@@ -21,7 +21,7 @@ type Joiner struct {
 // Next begins a new output.
 func (s *Joiner) Next() { s.atStart = true }
 
-// Tail returns as much of the written bytes as decides about later newlines.
+// Tail returns the last written bytes that JoinAfter needs to decide whether to insert a newline.
 func (s *Joiner) Tail() []byte {
 	if _, size := utf8.DecodeLastRune(s.tail); isText(s.tail) {
 		return bytes.Clone(s.tail[len(s.tail)-size:])
@@ -29,7 +29,8 @@ func (s *Joiner) Tail() []byte {
 	return bytes.Clone(s.tail)
 }
 
-// JoinAfter returns a Joiner that begins a new output after another Joiner's Tail.
+// JoinAfter returns a Joiner that continues where another Joiner has stopped, given that Joiner's Tail. Its first
+// Write begins a new output.
 func JoinAfter(tail []byte, to io.Writer) *Joiner {
 	return &Joiner{To: to, atStart: true, tail: bytes.Clone(tail)}
 }

@@ -14,11 +14,12 @@ import (
 // coordinator accepts workers of its own version and the previous one.
 const Version uint32 = 1
 
-// PlanVersion is listed among a worker's processors, and among the requirements of each stage that
-// it plans. It changes when older workers would misread a plan, and so keeps them off its job.
+// PlanVersion keeps older workers away from plans that they would misread. A worker lists it among its processors,
+// and adds it to the requirements of each stage that it plans. It changes whenever plans change incompatibly.
 const PlanVersion = "plan:4"
 
-// MaxInlineFiles is the most fragments that a worker puts into a plan. More go into a file list.
+// MaxInlineFiles is the maximum number of fragments that a worker puts into a plan. A longer list is stored as a
+// file list.
 const MaxInlineFiles = 1_000
 
 // PoolLabel is the label whose value is the name of a worker's pool.
@@ -27,13 +28,14 @@ const PoolLabel = "pool"
 const (
 	// MaxHostBytes limits the name of a worker's host. An ssh host may include a user and a port.
 	MaxHostBytes = 520
-	// MaxUsableHosts limits Pool.usable_hosts. One of two hosts differs from any given one.
+	// MaxUsableHosts limits Pool.usable_hosts. Two hosts are enough, because at least one of them differs from any
+	// given host.
 	MaxUsableHosts = 2
 	// HostPlaceholder stands for the host in a worker's --name.
 	HostPlaceholder = "{host}"
 )
 
-// WorkerName replaces the placeholder in a worker's name by as much of the host as fits into a name.
+// WorkerName replaces HostPlaceholder in a name pattern with the host, truncated so that the name isn't too long.
 func WorkerName(pattern, host string) string {
 	const maxNameBytes = 63
 	room := max(maxNameBytes-len(pattern)+len(HostPlaceholder), 0)
@@ -41,8 +43,8 @@ func WorkerName(pattern, host string) string {
 }
 
 const (
-	// MaxMessageBytes limits an answer of a coordinator, and a request that is sent in pieces. The
-	// largest are jobs and plans with many files.
+	// MaxMessageBytes limits a coordinator's response, and a request that is sent in pieces. The largest messages
+	// are jobs and plans with many files.
 	MaxMessageBytes = 64 << 20
 	// MaxPieceBytes limits the data in one request to a coordinator.
 	MaxPieceBytes = 1 << 20
@@ -73,7 +75,7 @@ func PublicColumns(columns []*workpb.Column) (public []*pb.Column) {
 	return public
 }
 
-// ColumnsOf returns the columns of a result, as the engine takes them.
+// ColumnsOf returns the columns of a result, in the engine's representation.
 func ColumnsOf(header *pb.ResultHeader) (columns []*workpb.Column) {
 	for _, c := range header.GetColumns() {
 		columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType()})
@@ -81,7 +83,7 @@ func ColumnsOf(header *pb.ResultHeader) (columns []*workpb.Column) {
 	return columns
 }
 
-// The labels that a view leaves out where its layout already says the same.
+// Prefixes of messages. A view omits them if its layout already conveys the same information.
 const (
 	// OneBatchLabel precedes the reason why a stage is one batch.
 	OneBatchLabel = "one batch: "

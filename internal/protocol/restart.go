@@ -47,7 +47,8 @@ func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 // them.
 const maxDescribed = 3
 
-// RestartNote explains why a job has restarted, and which flag avoids that. The widenings are all of one table.
+// RestartNote explains why a job has restarted, and which flag avoids the restart. All widenings must belong to
+// the same table.
 func RestartNote(list []*pb.Widening) *pb.Note {
 	var reasons, types []string
 	var table, format string

@@ -20,8 +20,8 @@ import (
 // Objects returns the whole store, which also holds the bookmarks. The caller must not close it.
 func (s *Store) Objects() store.Store { return s.objects }
 
-// LockBookmark reserves a job's bookmark for this process. The lock only saves work: of two jobs that reach a
-// bookmark under different names, one fails at its commit.
+// LockBookmark reserves a job's bookmark for this process. The lock only avoids wasted work. If two jobs reach the
+// same bookmark under different names, both get a lock, but one fails at its commit.
 func (s *Store) LockBookmark(ctx context.Context, h *recordpb.Header) (unlock func(), err error) {
 	if h.Identity.GetBookmark() == 0 {
 		return func() {}, nil
@@ -79,13 +79,13 @@ func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
 	}
 	for _, job := range state.GetDone().GetKeptJobs() {
 		if r, err := s.Find(ctx, job.GetJobId()); err == nil {
-			_ = r.Remove(ctx) // otherwise it expires
+			_ = r.Remove(ctx) // if this fails, the record expires later
 		}
 	}
 	return nil
 }
 
-// isAwaited reports whether a bookmark may still wait for the job's set-aside records.
+// isAwaited reports whether a bookmark may still need this record, for a retry of the job's set-aside records.
 func (r *Record) isAwaited(ctx context.Context) bool {
 	if r.AwaitedBy == "" || r.Removed {
 		return false

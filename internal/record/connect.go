@@ -20,8 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Connect returns a client for the record's job, which works until the caller calls disconnect. A running job
-// answers itself. Otherwise a coordinator without a worker reads the record.
+// Connect returns a client for the record's job, which works until the caller calls disconnect. If the job is
+// running, the client talks to its process. Otherwise Connect starts a coordinator without workers, which reads
+// the record.
 func (r *Record) Connect(ctx context.Context) (client *api.Client, disconnect func(), err error) {
 	if conn, _ := r.dial(ctx); conn != nil {
 		live := &liveConn{process: conn, record: r}
@@ -70,14 +71,15 @@ func (r *Record) dial(ctx context.Context) (*grpc.ClientConn, *pb.Job) {
 	return conn, got.GetJob()
 }
 
-// readOnly keeps a coordinator's housekeeping out of a record.
+// readOnly is a store that refuses writes and ignores deletions, so that a coordinator's housekeeping can't change
+// a record.
 type readOnly struct{ store.Store }
 
 func (readOnly) Create(context.Context, string, io.Reader) error { return errors.ErrUnsupported }
 func (readOnly) Delete(context.Context, string) error            { return nil }
 
-// viewer is a connection to a coordinator that reads a record. It adds what the log doesn't know, and refuses
-// the changes that would be lost.
+// viewer is a connection to a coordinator that reads a record. It adds the information that is missing from the
+// log, and refuses changes that wouldn't be saved.
 type viewer struct {
 	grpc.ClientConnInterface
 	record *Record
@@ -117,7 +119,7 @@ func (v *viewer) NewStream(ctx context.Context, desc *grpc.StreamDesc, method st
 	switch r := v.record; {
 	case !v.hasLog:
 		return nil, v.errNoLog()
-	case method == pb.JobService_WatchJob_FullMethodName && (r.runs() || r.diedInCommit(ctx)): // no worker would end it
+	case method == pb.JobService_WatchJob_FullMethodName && (r.runs() || r.diedInCommit(ctx)): // without a worker, the watch would never end
 		return nil, rpc.Errorf(api.Conflict, "job %s doesn't run on this machine now: millrace get %[1]s shows its state", r.id())
 	case method == pb.JobService_ReadResult_FullMethodName && !r.HasBatches:
 		return nil, rpc.Errorf(api.Conflict, "the result of job %s went to its output, and was not kept", r.id())
@@ -129,7 +131,8 @@ func (v *viewer) errNoLog() error {
 	return rpc.Errorf(api.Conflict, "only the status of job %s is recorded: millrace get %[1]s shows it", v.record.id())
 }
 
-// status returns the header's job. If its run has not written an outcome, the log knows more.
+// status returns the job's status from the header. If the run has not written an outcome, the statistics and
+// warnings come from the log.
 func (v *viewer) status(logged *pb.Job) *pb.Job {
 	job := proto.CloneOf(v.record.Job)
 	if logged != nil && (v.record.killed || job.Stats == nil) {
@@ -138,7 +141,7 @@ func (v *viewer) status(logged *pb.Job) *pb.Job {
 	return job
 }
 
-// detail returns the job's last detail, whose history is not in the log.
+// detail returns the job's last saved JobDetail. It includes the history, which is not in the log.
 func (v *viewer) detail(ctx context.Context, logged *pb.JobDetail) *pb.JobDetail {
 	r, detail := v.record, &pb.JobDetail{}
 	if r.killed || r.runs() || r.store.get(ctx, r.detailName(), detail) != nil {
@@ -148,7 +151,8 @@ func (v *viewer) detail(ctx context.Context, logged *pb.JobDetail) *pb.JobDetail
 	return detail
 }
 
-// dropLetters deletes the job's dead letters. A job whose result lacks only these is then complete.
+// dropLetters deletes the job's dead letters. If nothing else is missing from the job's result, the job becomes
+// complete.
 func (r *Record) dropLetters(ctx context.Context) error {
 	cluster, err := embedded.Start(embedded.Config{JobID: r.id(), Store: r.Objects(), Logged: true})
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A run closes its socket before it writes its record. A reader looks for that record every pollEvery, for up to
+// A run closes its socket before it writes its record. So a reader polls for the record every pollEvery, for up to
 // recordedWithin.
 const pollEvery, recordedWithin = 50 * time.Millisecond, time.Minute
 
@@ -36,7 +36,7 @@ func (c *liveConn) Invoke(ctx context.Context, method string, request, reply any
 		return err
 	}
 	if reply, is := reply.(*pb.CancelJobResponse); is && ended.record.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
-		reply.Job = ended.status(nil) // the request has ended the process before that could answer
+		reply.Job = ended.status(nil) // the cancellation ended the process before it could reply
 		return nil
 	}
 	return ended.Invoke(ctx, method, request, reply, options...)
@@ -54,7 +54,7 @@ func (c *liveConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method 
 	return ended.NewStream(ctx, desc, method, options...)
 }
 
-// awaitEnd returns the viewer of the record that the process leaves.
+// awaitEnd waits until the job's process has written its record, and returns a viewer of that record.
 func (c *liveConn) awaitEnd(ctx context.Context) (*viewer, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

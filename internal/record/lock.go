@@ -25,15 +25,15 @@ var ErrLocked = errors.New("another run is using it")
 const (
 	// leaseTime is how long a lock in a bucket stays after a run on another machine has died.
 	leaseTime = time.Minute
-	// A file's lock is tried lockTries times, because isLocked holds it for a moment.
+	// A file lock is tried lockTries times, because isLocked in another process may hold it for a moment.
 	lockTries, lockPause = 20, 10 * time.Millisecond
 	// LockSuffix ends the name of a lock's file, which is empty.
 	LockSuffix  = "lock"
 	leaseSuffix = "lease-"
 )
 
-// Lock takes a lock in the store at a location, until this process calls unlock or dies. The lock is a file, or
-// else a lease. Their names begin with a prefix.
+// Lock takes a lock in the store at a location, until this process calls unlock or dies. It uses a file lock where
+// possible, and otherwise a lease. The name of the file or lease begins with prefix.
 func Lock(ctx context.Context, s store.Store, at, prefix string) (unlock func(), err error) {
 	if location.IsURL(at) {
 		return lease(ctx, s, prefix+leaseSuffix)
@@ -93,7 +93,7 @@ func isLocked(ctx context.Context, s store.Store, at, prefix string) bool {
 // holder is the content of a lease.
 type holder struct {
 	Host string
-	// Namespace tells containers apart, whose process IDs mean nothing to each other.
+	// Namespace is the PID namespace. Process IDs from different containers can't be compared.
 	Namespace string
 	Process   int
 }
@@ -116,8 +116,8 @@ func (h holder) hasDied() bool {
 	return h.Host == self.Host && h.Namespace == self.Namespace && errors.Is(syscall.Kill(h.Process, 0), syscall.ESRCH)
 }
 
-// lease locks a store with an object, and keeps replacing that by a newer one. Each run creates its object
-// before it looks for others, so at least one of two runs sees the other.
+// lease takes a lock by creating an object in the store, and renews the lock by replacing the object periodically.
+// Each run creates its object before it looks for other runs' objects, so at least one of two runs sees the other.
 func lease(ctx context.Context, s store.Store, prefix string) (unlock func(), err error) {
 	own := prefix + rand.Text()
 	if err := thisProcess().put(ctx, s, own); err != nil {
@@ -133,7 +133,7 @@ func lease(ctx context.Context, s store.Store, prefix string) (unlock func(), er
 		for ticks := time.Tick(leaseTime / 4); ; {
 			select {
 			case <-stop:
-				_ = s.Delete(lasting, own) // otherwise it expires
+				_ = s.Delete(lasting, own) // if this fails, the lease expires
 				return
 			case <-ticks:
 			}
@@ -146,7 +146,7 @@ func lease(ctx context.Context, s store.Store, prefix string) (unlock func(), er
 	return func() { close(stop); <-stopped }, nil
 }
 
-// checkLeases fails if another run has a valid lease, and deletes those of dead runs. It uses only the
+// checkLeases fails if another run has a valid lease, and deletes the leases of dead runs. It uses only the
 // store's clock.
 func checkLeases(ctx context.Context, s store.Store, prefix, own string) error {
 	var now time.Time

@@ -21,11 +21,11 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Record is one run. The job of a local run has ended unless a process runs it now.
+// Record is the record of one run. A local run's job counts as ended unless a process is running it now.
 type Record struct {
 	*recordpb.Header
 	store  *Store
-	slot   int    // of the header
+	slot   int    // the N in the header's name, ID.N
 	killed bool   // its process died, so only the log knows how far the job got
 	unlock func() // nil unless this process has the lock
 }
@@ -47,9 +47,9 @@ func (r *Record) Objects() store.Store { return store.Under(r.store.objects, r.f
 // Store returns the store that holds the record.
 func (r *Record) Store() *Store { return r.store }
 
-// RanIn reports whether the job was started in a folder, under any of that folder's names.
+// RanIn reports whether the job was started in the given folder, even if under a different path.
 func (r *Record) RanIn(folder string) bool {
-	own, _ := os.Stat(r.WorkDir) // a missing folder equals none
+	own, _ := os.Stat(r.WorkDir) // a missing folder matches nothing
 	other, _ := os.Stat(folder)
 	return os.SameFile(own, other)
 }
@@ -103,7 +103,7 @@ func (r *Record) Lock(ctx context.Context) error {
 	return nil
 }
 
-// Unlock ends Lock or Create.
+// Unlock releases the lock that Lock or Create has taken.
 func (r *Record) Unlock() {
 	if r.unlock != nil {
 		r.unlock()
@@ -120,7 +120,7 @@ func (r *Record) whileLocked(ctx context.Context, change func() error) error {
 	return change()
 }
 
-// refresh finds out whether a job that has not ended still runs, and how far it is.
+// refresh checks whether an unfinished job is still running, and updates its progress.
 func (r *Record) refresh(ctx context.Context) error {
 	if !r.runs() {
 		return nil
@@ -145,7 +145,7 @@ func (r *Record) reread(ctx context.Context) error {
 	}
 	if *r = *now; r.runs() {
 		r.killed, r.Socket, r.SizeBytes = true, "", 0
-		for o := range r.Objects().List(ctx, "log/", "") { // the record's time starts at the run's last sign of life
+		for o := range r.Objects().List(ctx, "log/", "") { // the retention period starts at the run's last log write
 			if o.Changed.After(r.Updated.AsTime()) {
 				r.Updated = timestamppb.New(o.Changed)
 			}
@@ -156,7 +156,7 @@ func (r *Record) reread(ctx context.Context) error {
 	return nil
 }
 
-// Save writes the header after the job has begun or ended. The record's time starts again.
+// Save writes the header after the job has begun or ended. It restarts the record's retention period.
 func (r *Record) Save(ctx context.Context) error {
 	r.Updated, r.killed = timestamppb.Now(), false
 	if r.Server == "" && !r.runs() && r.AwaitedBy == "" {
@@ -174,21 +174,22 @@ func (r *Record) write(ctx context.Context) error {
 	return r.store.objects.Delete(ctx, headerName(r.id(), 1-r.slot))
 }
 
-// Ending holds the data that a run leaves for its record, beside the header.
+// Ending holds the data that a run saves in its record, in addition to the header.
 type Ending struct {
-	// Stored is the job of the run's stopped coordinator.
+	// Stored is the job's state, taken from the run's stopped coordinator.
 	Stored *coordinator.Stored
-	// Detail is the job's last one, or nil.
+	// Detail is the job's last JobDetail, or nil.
 	Detail *pb.JobDetail
 	// Printed means that the result went to standard output.
 	Printed bool
 }
 
-// End stores the outcome of a run. Only a job that the header calls retriable keeps its batches and variables.
+// End stores the outcome of a run. The job keeps its batches and variables only if the header marks it as
+// retriable.
 func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	hasLog := r.HasBatches
 	switch r.Socket = ""; {
-	case !r.Job.Retriable && hasLog: // after a kill, the header must not promise batches that are gone
+	case !r.Job.Retriable && hasLog: // save first, so that after a kill the header doesn't list deleted batches
 		if err = r.Save(ctx); err == nil {
 			err = r.release(ctx, e.Stored, e.Printed && r.keepsResult() && !e.Stored.Consumed())
 		}
@@ -204,7 +205,8 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	bookmarkID := cmp.Or(r.Job.GetBookmark().GetId(), r.AwaitedBy) // a retry may have failed before its plan
 	if r.AwaitedBy = ""; r.Job.Retriable && r.Committed != nil && r.Identity.GetIncremental() {
 		r.AwaitedBy, r.Job.Expires = bookmarkID, nil
-		err = cmp.Or(err, r.store.objects.Delete(ctx, r.outputEntry())) // later runs must not have to read all such records
+		// Remove the record from the output's index, so that later runs needn't read it.
+		err = cmp.Or(err, r.store.objects.Delete(ctx, r.outputEntry()))
 	}
 	if e.Detail != nil {
 		err = cmp.Or(err, r.store.replace(ctx, r.detailName(), e.Detail))

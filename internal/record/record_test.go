@@ -43,7 +43,7 @@ func TestRetention(t *testing.T) {
 	const size = 100
 	plenty := budget{10 * size, 10 * size}
 	for _, c := range []struct {
-		ages []time.Duration // of the prunings
+		ages []time.Duration // the record's age at each pruning
 		left budget
 		want string // for each record: has batches, has only its record, has only its key, or is gone
 	}{
@@ -112,7 +112,8 @@ func (w watched) List(ctx context.Context, prefix, after string) iter.Seq2[store
 	return w.Store.List(ctx, prefix, after)
 }
 
-// A process can be killed between any two changes, and a store can have any number of records.
+// A process can be killed between any two changes, so a record must always have a header. A store can have any
+// number of records, so a run must not list them.
 func TestARunAlwaysHasAHeaderAndListsNoOthers(t *testing.T) {
 	s, ctx := newHome(t), t.Context()
 	s.pruneIfDue(ctx, 0)

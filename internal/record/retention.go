@@ -22,12 +22,14 @@ const (
 	day = 24 * time.Hour
 	// DefaultKeep is how long a record stays after its last run.
 	DefaultKeep = 30 * day
-	// keepBatches is how long an incomplete job keeps its finished batches, and keepKey how long a key outlives its record.
+	// keepBatches is how long an incomplete job keeps its finished batches. keepKey is how long a key outlives its
+	// record.
 	keepBatches, keepKey = 7 * day, 30 * day
 
-	// A run prunes after pruneEvery, and on average once for every pruneEveryBytes that runs add.
+	// A run prunes the store if the last pruning was pruneEvery ago. Runs also prune about once per
+	// pruneEveryBytes that they add.
 	pruneEvery, pruneEveryBytes = day, 256 << 20
-	// maxPruned is how many records one run changes. The next run does the rest.
+	// maxPruned limits the records that one run prunes. The next run does the rest.
 	maxPruned = 2_000
 	// blockBytes is the disk space of a small file or folder.
 	blockBytes = 4 << 10
@@ -35,17 +37,18 @@ const (
 	discardWithin = 30 * time.Second
 )
 
-// budget is a number of bytes for records that have finished batches, and one for the others.
+// budget has two size limits in bytes: one for records with finished batches, and one for all other records.
 type budget struct{ batches, others int64 }
 
-// homeBudget bounds the state folder. The record that uses up a budget is the last one to stay.
+// homeBudget limits the size of the state folder. The record that exceeds a limit is kept, and older records are
+// pruned.
 var homeBudget = budget{batches: 4 << 30, others: 1 << 30}
 
 func (r *Record) expires() time.Time {
 	return r.Updated.AsTime().Add(cmp.Or(r.Keep.AsDuration(), DefaultKeep))
 }
 
-// keepsResult reports whether a repeated key may want the job's result.
+// keepsResult reports whether the job's result is kept for a later run with the same key.
 func (r *Record) keepsResult() bool { return r.Complete && r.Key != "" && !r.TemporaryKey }
 
 // IsGone reports whether the record was removed, or has expired.
@@ -73,12 +76,12 @@ func (r *Record) remove(ctx context.Context) error {
 	return r.Save(ctx)
 }
 
-// empty deletes all of the record but its header and its key.
+// empty deletes everything in the record except its header and its key.
 func (r *Record) empty(ctx context.Context) error {
 	if r.HasBatches || r.killed {
 		stored, _ := r.Stored(ctx)       // a damaged record can be removed too
-		_ = r.discardOutput(ctx, stored) // and so can one whose output is out of reach
-		r.Removed = true                 // after a kill, half a log must not pass for the job's state
+		_ = r.discardOutput(ctx, stored) // so can a record whose output is unreachable
+		r.Removed = true                 // mark it first, so that a half-deleted log isn't trusted after a kill
 		if err := r.write(ctx); err != nil {
 			_ = store.DeleteAll(ctx, r.Objects(), "jobs/") // the disk may be full
 			if err = r.write(ctx); err != nil {
@@ -103,7 +106,7 @@ func (r *Record) Erase(ctx context.Context) error {
 	return errors.Join(objects.Delete(ctx, headerName(r.id(), 0)), objects.Delete(ctx, headerName(r.id(), 1)))
 }
 
-// giveUp rules out a retry, and deletes what only a retry needs.
+// giveUp marks the job as not retriable, and deletes the data that only a retry needs.
 func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 	stored, err := r.Stored(ctx)
 	if errors.Is(err, store.ErrDamaged) {
@@ -165,8 +168,8 @@ func (r *Record) measure(ctx context.Context) {
 	}
 }
 
-// pruneIfDue prunes the store now and then. A run has just added some bytes to it. Chance takes the place of a
-// counter, for which runs would have to wait. Errors are left to a later run.
+// pruneIfDue prunes the store occasionally, after a run has added addedBytes to it. It uses a random draw instead
+// of a shared counter, for which runs would have to wait. It ignores errors, because a later run prunes again.
 func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 	hasPruned := false
 	for o := range s.objects.List(ctx, prunedName, "") {
@@ -175,7 +178,7 @@ func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 		}
 	}
 	if hasPruned && s.isHome {
-		if swept, err := store.OpenFolder(s.at); err == nil { // it removes the half-written objects of killed runs
+		if swept, err := store.OpenFolder(s.at); err == nil { // opening removes the half-written objects of killed runs
 			swept.Close()
 		}
 	}
@@ -184,8 +187,8 @@ func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 	}
 }
 
-// prune deletes what has expired at a time. In the state folder, it also deletes the oldest data beyond a budget.
-// It reports whether it has finished.
+// prune deletes the data that has expired by now. In the state folder, it also deletes the oldest data that
+// exceeds the budget. It reports whether it has finished.
 func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 	changed := 0
 	for _, r := range s.idle(ctx, now) {
@@ -223,7 +226,8 @@ func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 	return true
 }
 
-// idle returns the records whose jobs don't run, the last run first. It erases old ones with a damaged header.
+// idle returns the records whose jobs aren't running, most recent first. It erases old records with a damaged
+// header.
 func (s *Store) idle(ctx context.Context, now time.Time) (records []*Record) {
 	entries, _ := s.entries(ctx, headerPrefix)
 	for _, entry := range entries {
@@ -237,7 +241,8 @@ func (s *Store) idle(ctx context.Context, now time.Time) (records []*Record) {
 		if r.SizeBytes == 0 && s.isHome {
 			r.measure(ctx)
 		}
-		r.Job = &pb.Job{Id: r.id(), Follows: r.Job.GetFollows()} // the statuses of all jobs may not fit in memory, and Lock reads the header again
+		// Drop the status, because the statuses of all jobs may not fit in memory. Lock reads the header again.
+		r.Job = &pb.Job{Id: r.id(), Follows: r.Job.GetFollows()}
 		records = append(records, r)
 	}
 	slices.SortFunc(records, func(a, b *Record) int { return b.Updated.AsTime().Compare(a.Updated.AsTime()) })

@@ -8,13 +8,13 @@ import (
 	recordpb "github.com/millrace/millrace/internal/recordv1"
 )
 
-// isSupersededBy reports whether a retry is stale once another job has committed.
+// isSupersededBy reports whether the other job's commit makes a retry of this job stale.
 func (r *Record) isSupersededBy(ctx context.Context, other *recordpb.Header) bool {
 	later := other.Job.GetSubmitted().AsTime().After(r.submitted())
 	return other.Job.GetId() != r.id() && jobspec.Supersedes(other.Identity, r.Identity, later, r.HasCommitted(ctx))
 }
 
-// HasCommitted reports whether the job's output may have a result of it.
+// HasCommitted reports whether the job may have committed a result to its output.
 func (r *Record) HasCommitted(ctx context.Context) bool {
 	return r.Committed != nil || r.diedInCommit(ctx)
 }
@@ -28,8 +28,9 @@ func (r *Record) diedInCommit(ctx context.Context) bool {
 	return stored != nil && stored.MayHaveCommitted()
 }
 
-// Supersede gives up the incomplete jobs whose retries a job's commit has made stale. Successor finds the commit
-// later for a job that runs now, or after an error. It looks in the state folder too.
+// Supersede gives up the incomplete jobs whose retries are stale after the given job's commit, both in this store
+// and in the state folder. It skips running jobs and ignores errors. In those cases Successor detects the commit
+// later.
 func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
 	if !s.isHome && by.Identity.GetOutput() != 0 {
 		if home, err := Existing(ctx, ""); err == nil {
@@ -45,8 +46,8 @@ func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
 	})
 }
 
-// ClearOutput gives up the jobs that have only uncommitted files in a new job's output folder, where these would
-// block it. It returns their IDs. Finished batches stay if the new job fails anyway.
+// ClearOutput gives up the jobs whose uncommitted files would block a new job's output folder, and returns their
+// IDs. It spares jobs that have committed. If the new job fails anyway, it also spares jobs with finished batches.
 func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header, failsAnyway bool) (ids []string) {
 	s.eachIncomplete(ctx, of, func(r *Record) {
 		stays := failsAnyway && r.HasBatches || r.HasCommitted(ctx)
@@ -57,7 +58,7 @@ func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header, failsAnywa
 	return ids
 }
 
-// eachIncomplete locks and visits the other incomplete jobs that have a job's output, unless they run.
+// eachIncomplete locks and visits the other incomplete jobs that have the same output as h. It skips running jobs.
 func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit func(*Record)) {
 	if outputOf(h) == 0 {
 		return
@@ -76,7 +77,7 @@ func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit fu
 
 // RunningSuccessor returns the ID of a running job whose commit will make a retry stale, or "".
 func (r *Record) RunningSuccessor(ctx context.Context) string {
-	entries, _ := r.store.entries(ctx, outputPrefix(r.Header)) // Successor reports a store that fails
+	entries, _ := r.store.entries(ctx, outputPrefix(r.Header)) // Successor reports any store error
 	for _, entry := range entries {
 		if other, err := r.store.Find(ctx, entry.Name); err == nil && other.runs() && r.isSupersededBy(ctx, other.Header) {
 			return other.id()
@@ -95,7 +96,7 @@ func (r *Record) Successor(ctx context.Context) (string, error) {
 		return id, err
 	}
 	home, err := Existing(ctx, "")
-	if err != nil { // --store works without a home
+	if err != nil { // --store must work without a home folder
 		return "", nil
 	}
 	defer home.Close()

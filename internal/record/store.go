@@ -56,8 +56,8 @@ func outputPrefix(h *recordpb.Header) string {
 	return fmt.Sprintf("%soutputs/%x/", IndexPrefix, outputOf(h))
 }
 
-// outputOf returns the hash under which later jobs find an incomplete one, or 0. Only in a folder can a job with a
-// bookmark be in the way of other jobs.
+// outputOf returns the hash under which an incomplete job is indexed for later jobs, or 0. A job with a bookmark
+// is indexed by its bookmark, unless it writes to a folder, where it can also block other jobs.
 func outputOf(h *recordpb.Header) uint64 {
 	if h.Folder != "" {
 		return h.Identity.GetOutput()
@@ -82,7 +82,8 @@ func Open(ctx context.Context, at string) (*Store, error) { return openStore(ctx
 // OpenSynced is Open with writes that survive a crash of the machine.
 func OpenSynced(ctx context.Context, at string) (*Store, error) { return openStore(ctx, at, true) }
 
-// Existing is OpenSynced, but its error wraps fs.ErrNotExist if a folder has never had a record or a bookmark.
+// Existing is like OpenSynced, but returns an error that wraps fs.ErrNotExist if the folder has never had a record
+// or a bookmark.
 func Existing(ctx context.Context, at string) (_ *Store, err error) {
 	folder := at
 	if at == "" {
@@ -146,7 +147,8 @@ func (s *Store) Find(ctx context.Context, id string) (*Record, error) {
 	return r, nil
 }
 
-// OfKey returns the record of a key's job, or ErrNotFound. The record may be gone.
+// OfKey returns the record of a key's job, or ErrNotFound. The record may have been removed or expired: see
+// IsGone.
 func (s *Store) OfKey(ctx context.Context, key string) (*Record, error) {
 	id, err := framing.ReadSingle(ctx, s.objects, keyName(key), framing.MaxFrame)
 	if errors.Is(err, store.ErrMissing) {
@@ -161,7 +163,7 @@ func (s *Store) OfKey(ctx context.Context, key string) (*Record, error) {
 	return r, err
 }
 
-// All yields the records, the last written first. It leaves out damaged ones.
+// All yields the records, most recently written first. It skips damaged records.
 func (s *Store) All(ctx context.Context) iter.Seq2[*Record, error] {
 	return s.since(ctx, headerPrefix, time.Time{})
 }
@@ -220,8 +222,8 @@ func (s *Store) Put(ctx context.Context, h *recordpb.Header) error {
 // maxSkew is how far a store's clock may be behind this machine's.
 const maxSkew = 15 * time.Minute
 
-// since yields the records after which the objects in a folder are named, the last written first. It may leave out
-// the objects from before a time.
+// since yields the record for each entry of an index folder, most recently written first. It may skip entries that
+// were written before oldest.
 func (s *Store) since(ctx context.Context, prefix string, oldest time.Time) iter.Seq2[*Record, error] {
 	return func(yield func(*Record, error) bool) {
 		entries, err := s.entries(ctx, prefix)
@@ -244,7 +246,8 @@ func isUnusable(err error) bool {
 	return errors.Is(err, ErrNotFound) || errors.Is(err, store.ErrDamaged)
 }
 
-// entries lists a folder of the index, the last written first. Each entry's name is an ID, and occurs once.
+// entries lists a folder of the index, most recently written first. Each entry's name is a job ID, without
+// duplicates.
 func (s *Store) entries(ctx context.Context, prefix string) (entries []store.Object, _ error) {
 	for o, err := range s.objects.List(ctx, prefix, "") {
 		if err != nil {
@@ -258,7 +261,7 @@ func (s *Store) entries(ctx context.Context, prefix string) (entries []store.Obj
 	return entries, nil
 }
 
-// isID reports whether a text has the form of a job's ID. The other names in a store's runs/ don't.
+// isID reports whether a text has the form of a job's ID. No other name in a store's runs/ has that form.
 func isID(id string) bool {
 	log, number, _ := strings.Cut(id, "-")
 	return number != "" && strings.Trim(number, "0123456789") == "" && !strings.ContainsAny(log, "./") && len(id) < 100 && store.CheckName(log) == nil
@@ -298,7 +301,7 @@ func (s *Store) create(ctx context.Context, name string, content []byte) error {
 	return s.objects.Create(ctx, name, bytes.NewReader(framing.Single(content)))
 }
 
-// replace writes an object that may exist. It is missing for a moment then.
+// replace writes an object that may already exist. An existing object is missing for a moment during the call.
 func (s *Store) replace(ctx context.Context, name string, m proto.Message) error {
 	content, err := proto.Marshal(m)
 	if err == nil {

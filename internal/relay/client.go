@@ -15,8 +15,8 @@ import (
 // linger is how long a closed connection may take to deliver its last bytes.
 const linger = 10 * time.Second
 
-// Connect waits for a partner: an executor if the lease is a keeper's, and otherwise the keeper. Ctx limits
-// only that wait. Closing the connection releases its Read and Write, and the partner still gets the bytes
+// Connect waits for a partner: an executor if the lease is a keeper's, and otherwise the keeper. The context
+// limits only that wait. Closing the connection unblocks its Read and Write, and the partner still gets the bytes
 // that were written.
 func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof) (io.ReadWriteCloser, error) {
 	calling, cancel := context.WithCancel(context.WithoutCancel(ctx))
@@ -64,7 +64,7 @@ func download(from workpb.RelayService_RelayClient, to io.Writer) error {
 		if err != nil {
 			return err
 		}
-		_, _ = to.Write(response.GetData()) // after Close, the call stays open for the upload
+		_, _ = to.Write(response.GetData()) // after Close, discard the data but keep the call open for the upload
 	}
 }
 

@@ -116,7 +116,7 @@ func TestOnlyAKeeperAndItsExecutorArePaired(t *testing.T) {
 			}
 		}
 		synctest.Wait()
-		w.delivers(w.pair("w1")) // the calls that have ended are no partners
+		w.delivers(w.pair("w1")) // calls that have ended must not be paired
 	})
 }
 

@@ -37,7 +37,7 @@ type Pairs struct {
 type job struct {
 	calls     map[*call]bool
 	accepting *call      // the keeper's call that waits for an executor; may be nil
-	executors chan *call // unbuffered, so a call that has ended is not in it
+	executors chan *call // unbuffered, so it never holds a call that has ended
 }
 
 // call is one end of a connection.
@@ -49,8 +49,8 @@ type call struct {
 	data    chan []byte // from the worker; closed after its last message
 }
 
-// Serve waits for a call's partner, and copies bytes until either call or ctx ends. The caller has read and
-// checked the proof, and its handler must return when Serve does.
+// Serve waits for a call's partner, and copies bytes until one of the two calls or ctx ends. The caller must have
+// read and checked the proof, and its handler must return when Serve returns.
 func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream workpb.RelayService_RelayServer) error {
 	c := &call{partner: make(chan *call, 1), data: make(chan []byte)}
 	c.ctx, c.end = context.WithCancelCause(ctx)
@@ -79,8 +79,8 @@ func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream work
 	}
 }
 
-// add registers a call. A keeper's call replaces the one that waits, and ends the connections of a keeper
-// on another worker, whose executors then call again.
+// add registers a call. A keeper's call replaces the waiting keeper call. If the keeper has moved to another
+// worker, add also ends the old keeper's connections, so that the executors call again.
 func (p *Pairs) add(number uint64, c *call) *job {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// checkIncremental refuses an input of an incremental job that reaches the planner only as a temporary copy. A
-// program that runs for each record may have one, because its records are known by their values.
+// checkIncremental refuses an incremental job whose input reaches the planner only as a temporary copy, such as a
+// pipe. The exception is a program that runs once per record, because its records are identified by their values.
 func checkIncremental(spec *pb.JobSpec) error {
 	if !spec.GetIncremental() || jobspec.RunsOf(spec, spec.GetStages()[0]) == jobspec.RunsPerRecord {
 		return nil
@@ -32,8 +32,8 @@ func checkIncremental(spec *pb.JobSpec) error {
 	return nil
 }
 
-// continueEarlier runs the rest of an earlier run of the same incremental job. If it returns nil without finishing
-// that run, the new job reads its input, and then supersedes it.
+// continueEarlier finishes an earlier, unfinished run of the same incremental job. If it returns nil without
+// finishing that run, the new job reads that run's input too, and supersedes the run.
 func (c *recording) continueEarlier(ctx context.Context) error {
 	if !c.spec.GetIncremental() || c.local.IfChanged == Restart {
 		return nil
@@ -55,7 +55,7 @@ func (c *recording) continueEarlier(ctx context.Context) error {
 	return changeDirectory(c.header.WorkDir)
 }
 
-// isHopeless reports whether a continued job has ended with an error that a new job avoids.
+// isHopeless reports whether a continued job has failed with an error that a new job wouldn't have.
 func isHopeless(job *pb.Job, err error) bool {
 	switch api.CodeOf(err) {
 	case api.Failed:
@@ -107,7 +107,7 @@ func (r *run) continueOutput(calls context.Context, id string) error {
 	return nil
 }
 
-// commitResult puts a whole result in place, and then lets an incremental job's input count as done.
+// commitResult commits a complete result to the output. For an incremental job, it then commits the bookmark.
 func (r *run) commitResult(calls context.Context, job *pb.Job) error {
 	if job.GetBookmark().GetNothingNew() {
 		return nil
@@ -144,7 +144,7 @@ func (l Local) viewBookmarks(ctx context.Context) (_ store.Store, err error) {
 	return overlay{lasting, store.NewMemory()}, err
 }
 
-// overlay reads a store, and keeps new objects in memory. It doesn't list these.
+// overlay reads from a store, but keeps new objects in memory. List doesn't return the new objects.
 type overlay struct {
 	store.Store
 	added *store.Memory

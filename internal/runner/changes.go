@@ -91,10 +91,10 @@ func DefinitionsIn(paths ...string) (found []*recordpb.Definition) {
 	return found
 }
 
-// maxHashedBytes is the size of the largest file of code that is compared by its content.
+// maxHashedBytes is the maximum size of a code file that is compared by its content.
 const maxHashedBytes = 4 << 20
 
-// fileVersion returns a text that changes with a file. It is empty if there is no such file.
+// fileVersion returns a string that changes whenever the file changes. It is empty if there is no such file.
 func fileVersion(path string) string {
 	info, err := os.Stat(path)
 	if err != nil || !info.Mode().IsRegular() {
@@ -108,7 +108,7 @@ func fileVersion(path string) string {
 	return fmt.Sprint(info.Size(), info.ModTime().UnixNano())
 }
 
-// changedCode returns the files of code that have another version now.
+// changedCode returns the code files whose version has changed.
 func changedCode(before, now map[string]string) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(before)), func(path string) bool {
 		version, stillUsed := now[path]
@@ -130,7 +130,8 @@ func haveChanged(names []string) string {
 	return protocol.Clip(strings.Join(names[:len(names)-1], ", "), maxListBytes) + " and " + names[len(names)-1] + " have changed"
 }
 
-// pythonFiles returns the absolute path of each Python stage's file, unless the job has brought its own text.
+// pythonFiles returns the absolute path of each Python stage's file. It skips stages whose source text came with
+// the job.
 func pythonFiles(spec *pb.JobSpec, workDir string) map[string]string {
 	files := map[string]string{}
 	for _, stage := range jobspec.Stages(spec) {
@@ -143,7 +144,7 @@ func pythonFiles(spec *pb.JobSpec, workDir string) map[string]string {
 	return files
 }
 
-// readModule reads a Python file. It cuts off one that is too large, at a size that jobspec.Check refuses.
+// readModule reads a Python file. It truncates an oversized file, to a size that jobspec.Check still refuses.
 func readModule(path string) (string, error) {
 	file, err := os.Open(path)
 	if err != nil {

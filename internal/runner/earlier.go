@@ -100,7 +100,8 @@ func copyFormat(header *pb.ResultHeader) string {
 	return ""
 }
 
-// fitsParquet reports whether the columns are known, and have no intervals, of which Parquet holds only some.
+// fitsParquet reports whether the columns are known, and none is an interval. Parquet can't hold all interval
+// values.
 func fitsParquet(columns []*workpb.Column) bool {
 	return len(columns) > 0 && !slices.ContainsFunc(columns, func(c *workpb.Column) bool {
 		return c.GetType() == "" || strings.Contains(c.GetType(), "INTERVAL")

@@ -56,7 +56,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 		if job.GetKept() {
 			readErr = r.readResult(calls, job)
 		}
-		if isMixed := job.GetHasEarlierResult() && !job.GetKept(); readErr == nil && !isMixed { // it was read during a failed retry
+		if isMixed := job.GetHasEarlierResult() && !job.GetKept(); readErr == nil && !isMixed { // a mixed result was read during a failed retry
 			readErr = r.commitResult(calls, job)
 		}
 	}
@@ -65,7 +65,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 	return cmp.Or(r.outcome(ctx, job, readErr), r.report(calls, job))
 }
 
-// observe shows a job to the observer, unless its cluster was stopped already.
+// observe passes a job to Options.Observe, unless the job's cluster has already stopped.
 func (r *run) observe(calls context.Context, id string) (end func()) {
 	r.observing.Lock()
 	defer r.observing.Unlock()
@@ -76,7 +76,7 @@ func (r *run) observe(calls context.Context, id string) (end func()) {
 	return r.endObservation
 }
 
-// interrupt stops a cluster whose job stays in a store. The observer gets a last look at the job.
+// interrupt stops a cluster whose job is kept in a store. It first lets the observer read the job one last time.
 func (r *run) interrupt(cluster *embedded.Cluster, cause error) {
 	r.observing.Lock()
 	defer r.observing.Unlock()
@@ -223,7 +223,7 @@ func (r *run) watch(calls context.Context, id string) error {
 		r.restoreNames(job)
 		r.latest.Store(job)
 		r.emit(&pb.Event{Kind: &pb.Event_Progress{Progress: job}})
-		if job.GetFollows() && !r.Explain && !api.Ended(job.GetState()) { // its end may never come
+		if job.GetFollows() && !r.Explain && !api.Ended(job.GetState()) { // a stream may never end, so report as it runs
 			r.emitNotices(job)
 			r.emitLetters(calls, job) //nolint:errcheck // the next status tries again, and so does report
 		}
@@ -235,11 +235,13 @@ func (r *run) watch(calls context.Context, id string) error {
 // waits. It is also the time between two such requests.
 const explainInterval = time.Second
 
-// silenceToExplain is how long a running job may be without news before the runner asks too.
+// silenceToExplain is how long the runner goes without a status of a running job before it also asks why the job
+// waits.
 const silenceToExplain = 5 * time.Second
 
-// explainWaits asks the coordinator periodically why an idle job waits. It emits an event whenever the
-// reasons change. A coordinator whose store fails, as on a full disk, sends no states, and gives that as its error.
+// explainWaits asks the coordinator periodically why an idle job waits. It emits an event whenever the reasons
+// change. If the coordinator's store fails, as on a full disk, the coordinator sends no statuses, and answers this
+// request with the store's error.
 func (r *run) explainWaits(ctx context.Context, id string, idleSince, heardAt *atomic.Pointer[time.Time]) {
 	var emitted []string
 	for ticks := time.Tick(explainInterval); ; {
@@ -354,8 +356,8 @@ func keyOf(entry *pb.LogEntry) logKey {
 	return logKey{entry.GetWorker(), entry.GetBatch(), entry.GetTime().AsTime().UnixNano()}
 }
 
-// logEntries returns the entries that a job's log has now. It ignores an error: the entries that it then
-// misses are only emitted twice.
+// logEntries returns the current entries of a job's log. It ignores errors, because a missed entry is merely
+// emitted twice.
 func logEntries(ctx context.Context, client *api.Client, id string) map[logKey]bool {
 	entries := map[logKey]bool{}
 	for page := range client.Logs(ctx, id, false) {

@@ -82,7 +82,7 @@ func enterWorkDir(ctx context.Context, client *origin.Client) error {
 	return errors.Join(os.Chdir(workDir), os.Setenv("PWD", workDir), os.Setenv("TZ", client.Setup.GetSpec().GetTimeZone()))
 }
 
-// hostConfig makes a host's worker like that of a local run, except that its files are the origin's.
+// hostConfig configures a host's worker like the worker of a local run, except that it uses the origin's files.
 func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agent.Config {
 	setup, spec := client.Setup, client.Setup.GetSpec()
 	local := Local{Slots: c.Slots, AddSlots: setup.GetAddSlots(), GPUs: c.GPUs}

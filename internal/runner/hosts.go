@@ -42,7 +42,7 @@ func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Confi
 	return err
 }
 
-// noteUnsentValues warns of a list after ::: that looks like the names of files which the hosts won't get.
+// noteUnsentValues warns if a list after ::: seems to name local files, which the hosts won't get.
 func (r *run) noteUnsentValues(setup *originpb.GetSetupResponse) {
 	for _, list := range r.spec.GetSource().GetLists() {
 		value := cmp.Or(list.GetValues()...)
@@ -58,7 +58,7 @@ func inputScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Scope)
 	limits := duckdb.DefaultLimits
 	limits.Exceeded = nil // the planner has parsed the same queries
 	for _, t := range append(catalog.Tables(duckdb.WithLimits(ctx, limits), spec), &workpb.Table{Source: spec.GetSource()}) {
-		if scope, err := source.ScopeOf(t.GetSource()); err == nil { // otherwise planning has failed
+		if scope, err := source.ScopeOf(t.GetSource()); err == nil { // after an error, planning has failed too
 			_ = scope.AddLake(ctx, source.Options{}) // a host reports the files that it lacks
 			scopes = append(scopes, scope)
 		}

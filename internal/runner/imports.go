@@ -42,9 +42,10 @@ func onlyModules(files []string) []string {
 	return slices.DeleteFunc(files, func(file string) bool { return filepath.Ext(file) != ".py" })
 }
 
-// importedFiles returns the files that a module imports directly. The folder is that of the first module.
+// importedFiles returns the files that a module imports directly. The parameter folder is the folder of the first
+// module, at which the search began.
 func importedFiles(module outline.Module, folder string, more []string, isFirst bool) (all []string) {
-	if !module.Parsed && isFirst { // any neighbour may be needed
+	if !module.Parsed && isFirst { // the imports are unknown, so any file in the folder may be needed
 		all, _ = filepath.Glob(filepath.Join(folder, "*.py"))
 	}
 	for _, name := range module.Imports {
@@ -65,7 +66,8 @@ func importedFiles(module outline.Module, folder string, more []string, isFirst 
 	return all
 }
 
-// packageOf returns the package around a folder's modules that an import means, by its name or by dots, or "".
+// packageOf returns the folder of the enclosing package to which an import refers, by name or by leading dots. The
+// import appears in a module in folder. It returns "" if there is no such package.
 func packageOf(folder, name string) string {
 	if name[0] == '.' {
 		folder = filepath.Join(folder, strings.Repeat("../", len(name)-1))

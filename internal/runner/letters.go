@@ -14,10 +14,10 @@ import (
 // lettersRead is how far a run has read the dead letters of a stream.
 type lettersRead struct {
 	next    int64 // for ReadDeadLettersRequest.from
-	records int64 // that the stream had set aside at the last complete read
+	records int64 // the stream's count of set-aside records at the last complete read
 }
 
-// emitLetters emits the dead letters of a job that has ended, or the new ones of a stream.
+// emitLetters emits the dead letters of a job that has ended, or a stream's new dead letters.
 func (r *run) emitLetters(calls context.Context, job *pb.Job) error {
 	if !r.WantDeadLetters || recordsSetAside(job) == r.letters.records || job.GetDeadLettersDropped() {
 		return nil
@@ -42,7 +42,7 @@ func (r *run) emitAllLetters(calls context.Context, job *pb.Job) error {
 	return nil
 }
 
-// emitNewLetters continues after the last letter that was emitted, also after an error.
+// emitNewLetters emits the dead letters that follow the last emitted letter, even if an earlier call failed.
 func (r *run) emitNewLetters(calls context.Context, job *pb.Job) error {
 	calls, cancel := context.WithCancel(calls)
 	defer cancel()

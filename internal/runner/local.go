@@ -44,19 +44,20 @@ type Local struct {
 	// Logger receives the logs of the embedded coordinator and worker.
 	Logger *slog.Logger
 
-	// Hosts run the batches instead of this machine, unless there are none. HostArgs are the flags of their workers.
+	// Hosts run the batches instead of this machine, if any are given. HostArgs are the flags of their workers.
 	Hosts    []ssh.Host
 	HostArgs []string
 	// Files are further files and folders that programs need on the hosts.
 	Files []string
-	// TimeZone is this machine's, which programs get on the hosts.
+	// TimeZone is this machine's time zone, which programs get on the hosts.
 	TimeZone string
 
-	// Keep is how long the run's record stays. With 0 there is none.
+	// Keep is how long the run's record is kept. With 0, no record is kept.
 	Keep time.Duration
 	// Store is the folder or bucket URL for the record and the bookmark, or "" for the state folder.
 	Store string
-	// Key names the job, so that a later run continues it. A TemporaryKey ends with the record, and keeps no result.
+	// Key names the job, so that a later run continues it. If TemporaryKey is set, the key expires with the
+	// record, and the job's result isn't kept.
 	Key          string
 	TemporaryKey bool
 	// Retries is the run to continue, or nil.
@@ -77,8 +78,8 @@ type Local struct {
 	// PrintsResults makes a stream end with the existing data, and a webhook print its requests. No bookmark changes.
 	PrintsResults bool
 
-	// Revise, if set, gets the job's plan before the job runs, and may change the job's stages. Pipes are
-	// read only once for both. It can't be used with Store.
+	// Revise, if set, gets the job's plan before the job runs, and may change the job's stages. Pipes are read
+	// only once, for both the plan and the run. Revise can't be used with Store.
 	Revise func(*workpb.ExplainJobResponse) error
 }
 
@@ -89,7 +90,7 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
 	dropStageLabels(spec)
 	gpus := len(local.GPUs)
-	if len(local.Hosts) > 0 { // each host checks its own
+	if len(local.Hosts) > 0 { // each host checks its own GPUs
 		gpus = math.MaxInt
 	}
 	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus), checkIncremental(spec), checkStore(spec, local))
@@ -114,7 +115,8 @@ func (r *run) runLocal(ctx context.Context, local Local) error {
 // isDry reports whether the job only shows what a real run would do.
 func (l Local) isDry() bool { return l.PrintsResults || l.DryRunOf != nil }
 
-// checkStore refuses a job that would lose its store, or that needs one.
+// checkStore refuses --store if the job could delete the store, or if the job is a stream that would start over
+// despite it.
 func checkStore(spec *pb.JobSpec, local Local) error {
 	if lacksKey := spec.GetFollow() != nil && !jobspec.HasBookmark(spec) && !ReadsStdin(spec); lacksKey && local.Store != "" {
 		return invalid("this stream's output can't name a bookmark, so it would start over despite --store: add --key NAME")

@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// slotsForNeeds returns the slots with which a job's stages get their cores, and fill the GPUs.
+// slotsForNeeds returns the number of slots needed to give a job's stages their cores, and to use all GPUs.
 func slotsForNeeds(spec *pb.JobSpec, local Local) int {
 	if !local.AddSlots {
 		return local.Slots

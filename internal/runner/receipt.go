@@ -24,7 +24,8 @@ import (
 // and output file. A retry takes local paths only from there, so a coordinator can't make the client read
 // or write other files.
 
-// clusterID matches the IDs that a coordinator gives. Any other could name a run's record, or a path.
+// clusterID matches the job IDs that a coordinator assigns. Any other ID could name a local run's record, or a
+// path.
 var clusterID = regexp.MustCompile(`^[a-z0-9]{5}-[0-9]{1,20}$`)
 
 // startReceipt saves the receipt of the job that was just submitted.
@@ -53,8 +54,9 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 	r.saveReceipt(ctx, false)
 }
 
-// keepFirstPaths gives the receipt of a repeated key the paths of the job's first command. The job still names
-// its Python stages in that way, and `millrace retry` finds it in that directory.
+// keepFirstPaths copies the paths from the job's first receipt into h, when a key is submitted again. The job
+// still refers to its Python stages by those paths, and `millrace retry` looks for the job in the first working
+// directory.
 func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
 	records, err := record.Existing(ctx, "")
 	if err != nil {
@@ -66,7 +68,7 @@ func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
 		return
 	}
 	h.Modules = first.Modules
-	if first.RanIn(h.WorkDir) || len(h.Programs) > 0 { // the names of uploads start at the new directory
+	if first.RanIn(h.WorkDir) || len(h.Programs) > 0 { // upload names are relative to the new directory
 		return
 	}
 	if h.Output.GetFile() != "" {
@@ -76,7 +78,7 @@ func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
 }
 
 // sharedScripts returns the versions of the scripts that commands name by an absolute path. Workers read these
-// themselves.
+// scripts directly.
 func sharedScripts(spec *pb.JobSpec) map[string]string {
 	versions := map[string]string{}
 	for _, stage := range jobspec.Stages(spec) {
@@ -117,8 +119,8 @@ func (r *run) saveReceipt(ctx context.Context, succeeded bool) {
 	}
 }
 
-// maxResent is the most files of programs that a retry lists. Of a longer list, it takes only the files
-// with a new size or time, so that the request stays small.
+// maxResent is the maximum number of program files that a retry lists. If there are more, the retry lists only the
+// files with a new size or time, so that the request stays small.
 const maxResent = 1000
 
 // addCode puts the current versions of a receipt's files into a retry.
@@ -150,7 +152,7 @@ func (r *run) addCode(request *pb.RetryJobRequest, h *recordpb.Header) error {
 		r.notef("the job keeps its earlier version of a file: %v", unreadable)
 	}
 	for _, file := range u.files {
-		file.SameAs = 0 // the job's own list has other numbers
+		file.SameAs = 0 // SameAs indexes this list, which differs from the job's list
 	}
 	request.Programs = u.files
 	return nil

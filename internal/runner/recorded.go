@@ -123,7 +123,8 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 	return h
 }
 
-// openStore opens the place for the run's record. Even a run that keeps nothing makes other jobs stale.
+// openStore opens the store for the run's record. A run that keeps no record needs it too, because the run can
+// make other jobs stale.
 func (c *recording) openStore(ctx context.Context) (err error) {
 	switch l := c.local; {
 	case l.Key != "" && c.readsPipe():
@@ -223,7 +224,7 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 		return 0, nil
 	case len(c.copies) > 0, c.spec.GetSource().GetStdin():
 		h.Obstacle = "its input was a pipe or standard input (next time, save the input to a file)"
-	case h.Job.Follows: // its checkpoint is stored if it fails; after a kill, its bookmark has one
+	case h.Job.Follows: // a failed stream saves its checkpoint; a killed stream has a checkpoint in its bookmark
 		retainBytes = maxQueryResult
 	case c.local.Store != "":
 		h.HasBatches, retainBytes = true, math.MaxInt64
@@ -246,7 +247,8 @@ func (c *recording) failsAnyway(ctx context.Context) bool {
 			return true
 		}
 	}
-	files, _ := source.List(ctx, &pb.Source{Files: []string{c.header.Folder + "/"}}, all) // an empty folder is an error
+	// Ignore errors, because List fails for an empty folder.
+	files, _ := source.List(ctx, &pb.Source{Files: []string{c.header.Folder + "/"}}, all)
 	return len(files) > 0 && !c.header.Identity.GetOverwrites()
 }
 
@@ -264,7 +266,8 @@ func (c *recording) inspect(calls context.Context) *pb.JobDetail {
 	if c.record == nil || c.summary.GetWallTime() == nil {
 		return nil
 	}
-	seen, _ := c.client.Inspect(calls, &pb.InspectRequest{Jobs: []string{c.header.Job.GetId()}}) // the log has most of it
+	// Ignore errors, because the log has most of the detail.
+	seen, _ := c.client.Inspect(calls, &pb.InspectRequest{Jobs: []string{c.header.Job.GetId()}})
 	return cmp.Or(seen.GetJobs()...)
 }
 
@@ -339,7 +342,7 @@ func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupte
 	return ""
 }
 
-// maxStatusBytes limits the job in a header.
+// maxStatusBytes limits the size of the job's status in a header.
 const maxStatusBytes = 32 << 10
 
 // forHeader returns a job's status with the client's notes, and without secrets.

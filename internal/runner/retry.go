@@ -77,13 +77,13 @@ func (r *run) notePrintedAgain() {
 	}
 }
 
-// onlyPrintsAgain reports whether a repeated key writes no file, and its job is done. The earlier receipt
-// then stays, because it may name one.
+// onlyPrintsAgain reports whether a submission with a repeated key has no output file, and its job is done. The
+// earlier receipt is then kept, because it may name an output file.
 func (r *run) onlyPrintsAgain(s Submission) bool {
 	return r.latest.Load().GetState() == pb.JobState_JOB_STATE_DONE && s.Receipt.GetOutput().GetFile() == ""
 }
 
-// joinExisting handles the job that a repeated key has found on a cluster.
+// joinExisting handles a submission whose key matches an existing job on the cluster.
 func (r *run) joinExisting(ctx context.Context, s Submission, answer *pb.SubmitJobResponse) error {
 	job := answer.GetJob()
 	switch {

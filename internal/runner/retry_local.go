@@ -26,7 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// Reopened is a local run that can go on. Local.Retries makes Run continue it.
+// Reopened is a local run that can be continued. To continue it, pass it to Run as Local.Retries.
 type Reopened struct {
 	// Spec is the job with the retry's changes.
 	Spec *pb.JobSpec
@@ -35,8 +35,8 @@ type Reopened struct {
 	request *pb.RetryJobRequest
 }
 
-// Reopen prepares the retry of a locked record, or says why there can be none. It adds edited Python files to the
-// changes.
+// Reopen prepares the retry of a locked record, or returns an error that says why no retry is possible. It adds
+// edited Python files to changes.
 func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest) (*Reopened, error) {
 	spec, err := specToRetry(ctx, rec)
 	if err != nil {
@@ -58,8 +58,8 @@ func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest
 	return reopen(rec, spec, changes)
 }
 
-// checkWithoutSession refuses the retry of a stage that needs its Python session. An incremental job with a sink
-// has nothing there, unless its function was too large for the spec.
+// checkWithoutSession refuses the retry of a stage that needs the Python session that submitted it. An incremental
+// job with a sink doesn't need the session, unless its function was too large for the spec.
 func checkWithoutSession(rec *record.Record, spec *pb.JobSpec, stage *pb.Stage) error {
 	wayOut := fmt.Sprintf("repeat that call with key=%q", rec.Key)
 	switch {
@@ -85,7 +85,7 @@ func reopen(rec *record.Record, spec *pb.JobSpec, changes *pb.RetryJobRequest) (
 // errNeverBegan means that a run was killed before it submitted its job.
 var errNeverBegan = errors.New("the run was killed before its job began: run its command again")
 
-// specToRetry returns the spec of a record's job, if that job can go on.
+// specToRetry returns the spec of a record's job, if that job can be continued.
 func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	id, wayOut := rec.Job.GetId(), "start a new job"
 	if rec.Key != "" {
@@ -97,7 +97,7 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	cannot := func(reason string) error {
 		return rpc.Errorf(api.Conflict, "job %s can't be retried, because %s: %s", id, reason, wayOut)
 	}
-	running := rec.RunningSuccessor(ctx) // first, because it may commit at any time
+	running := rec.RunningSuccessor(ctx) // check this first, because a running job may commit at any time
 	switch later, err := rec.Successor(ctx); {
 	case rec.Job.GetFollows() && (!rec.Job.GetRetriable() || rec.Version != protocol.PlanVersion):
 		return nil, rpc.Errorf(api.Conflict, "job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one. "+
@@ -154,10 +154,10 @@ func (r *run) runReopened(ctx context.Context, local Local) error {
 	return r.runEmbedded(ctx, local, c.runOn)
 }
 
-// adopt makes this run continue an earlier one. It changes the working directory of the process to that run's.
+// adopt makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
 func (c *recording) adopt(o *Reopened) error {
 	c.spec, c.record, c.header, c.retry = o.Spec, o.record, o.record.Header, o.request
-	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir { // the plan's paths have this spelling
+	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir { // compare the text, because the plan's paths are spelled this way
 		return nil
 	}
 	if !o.record.RanIn(".") {
@@ -227,7 +227,7 @@ func (c *recording) adoptLike(ctx context.Context, old *record.Record) error {
 	return c.adopt(reopened)
 }
 
-// restart discards the job of the run's key, unless a new job would double its output.
+// restart discards the job of the run's key, unless a new job would duplicate that job's output.
 func (c *recording) restart(ctx context.Context, changed []string) error {
 	replacesOutput := c.readsResult() || c.header.Identity.GetOverwrites()
 	if old := c.record; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
@@ -245,7 +245,8 @@ func (c *recording) erase(ctx context.Context) error {
 	return old.Erase(ctx)
 }
 
-// repeatResult ends a run whose key has a complete job. It prints a result for standard output again.
+// repeatResult ends a run whose key has a complete job. If the result goes to standard output, it prints the
+// result again.
 func (c *recording) repeatResult(ctx context.Context, old *record.Record, changed []string) error {
 	id := old.Job.GetId()
 	var detail string
@@ -278,7 +279,8 @@ func (c *recording) repeatResult(ctx context.Context, old *record.Record, change
 	return orInterrupted(ctx, c.follow(ctx, ctx))
 }
 
-// goOn retries the job of the cluster's log, and waits for its end. A job that has a whole result only delivers it.
+// goOn retries the job in the cluster's log, and waits for it to end. If the job's result is already complete,
+// goOn only delivers the result.
 func (c *recording) goOn(ctx, calls context.Context) error {
 	c.started = time.Now()
 	job, err := c.client.Get(calls, c.retry.GetId())
@@ -286,7 +288,7 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 		return err
 	}
 	c.latest.Store(job)
-	if c.local.Retries == nil && note.StartedOnce.Caused(job.GetFailure()) { // a container that restarts has not asked
+	if c.local.Retries == nil && note.StartedOnce.Caused(job.GetFailure()) { // no explicit retry: a container may just have restarted
 		return refusal(api.Conflict, note.StartedOnce.New("job", job.GetId(), "store", location.Redacted(c.local.Store)))
 	}
 	retry := &pb.RetryJobResponse{Job: job}
@@ -301,7 +303,7 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 	defer c.cancelOnInterrupt(ctx, calls)()
 	err = c.follow(ctx, calls)
 	if c.summarizeRetry(retry); retry.GetFolder() != "" {
-		if c.summary.Output = nil; err == nil { // it would count the earlier run's files
+		if c.summary.Output = nil; err == nil { // the summary would include the earlier run's files
 			c.notef("%s", view.RetrySummary(c.summary))
 		}
 	}
@@ -312,7 +314,7 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 // records only adds to that result.
 func (c *recording) lacksCommit() bool { return c.spec.GetIncremental() && c.header.Committed == nil }
 
-// announce says how a job continues.
+// announce tells the user how a job continues.
 func (c *recording) announce(retry *pb.RetryJobResponse) {
 	text := "continuing job " + retry.GetJob().GetId()
 	if n := retry.GetRecords(); n > 0 {
@@ -336,7 +338,8 @@ func (c *recording) announce(retry *pb.RetryJobResponse) {
 	c.header.Code = code
 }
 
-// inputVersion returns a text that changes with the files of a job's input and tables, however they are spelled.
+// inputVersion returns a string that changes whenever the files of a job's input or tables change. It doesn't
+// depend on how their paths are spelled.
 func inputVersion(ctx context.Context, spec *pb.JobSpec) string {
 	limits := duckdb.DefaultLimits
 	limits.Exceeded = nil // the job reports a query that can't be parsed
@@ -347,8 +350,8 @@ func inputVersion(ctx context.Context, spec *pb.JobSpec) string {
 	return fingerprintWith(nil, files).Input
 }
 
-// MayReplace reports whether a run with a key gets past an output file that exists: the key's job has written that
-// file, or is complete and writes nothing.
+// MayReplace reports whether a run with a key may start although its output file exists. It may if the key's job
+// has written that file, or if that job is complete, so that the run writes nothing.
 func (l Local) MayReplace(ctx context.Context) bool {
 	if l.Key == "" || FileVersion(l.OutputFile) == "" {
 		return false
@@ -362,7 +365,8 @@ func (l Local) MayReplace(ctx context.Context) bool {
 	return err == nil && (old.Complete || old.Output.GetReplaces() == FileVersion(l.OutputFile))
 }
 
-// FileVersion returns a text that changes whenever a file is written, also in a bucket. It is "" for a missing file.
+// FileVersion returns a string that changes whenever a file is written. The file may be in a bucket. For a missing
+// file, it returns "".
 func FileVersion(path string) string {
 	if !location.IsURL(path) {
 		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {

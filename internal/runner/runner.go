@@ -57,8 +57,8 @@ type Options struct {
 	Explained func(*workpb.ExplainJobResponse)
 	// Analyzed receives the details of a job that is done. It may be nil.
 	Analyzed func(*pb.JobDetail)
-	// Observe, if set, is called when a job has started. The client works until the first call of the
-	// returned function.
+	// Observe, if set, is called when a job has started. The client remains usable until the returned function is
+	// first called.
 	Observe func(client *api.Client, id string) (end func())
 
 	// Each Want field turns on one kind of event. These events are optional, because they need extra
@@ -79,16 +79,16 @@ type run struct {
 	started time.Time
 	summary *pb.Summary            // the content of the final event, filled in as the call proceeds
 	latest  atomic.Pointer[pb.Job] // the job's last known status
-	// The job is done, but its result didn't reach Output.
+	// undelivered means that the job is done, but its result didn't reach Output.
 	undelivered bool
 	// earlierOutput is the programs' output from before a retry, which is not emitted again.
 	earlierOutput map[logKey]bool
 
-	// takesEarlierResult means that the command only wants the result that a job has kept through an
-	// unsuccessful retry. That retry was another command's, so it doesn't fail this one.
+	// takesEarlierResult means that the command only wants the result that a job produced before an unsuccessful
+	// retry. Another command started that retry, so its failure doesn't fail this command.
 	takesEarlierResult bool
 
-	told    []*pb.Note // the job's notices that were emitted
+	told    []*pb.Note // the job's notices that were already emitted
 	letters lettersRead
 
 	answer      *pb.SubmitJobResponse // nil until a job is submitted
@@ -96,13 +96,13 @@ type run struct {
 	nothingToDo bool                  // the job of a repeated key is complete, and its result is in place
 
 	isDry   bool   // see Local.isDry
-	abandon func() // stops a local job whose store can't take its cancellation; may be nil
+	abandon func() // stops a local job if its store can't record the cancellation; may be nil
 
 	observing      sync.Mutex // held during Observe, so that an interruption can't miss its result
 	endObservation func()     // the latest result of Observe
 
 	emitting sync.Mutex
-	notices  []*pb.Note // the first ones that were emitted, for the record
+	notices  []*pb.Note // the first notices that were emitted, for the record
 	ended    bool       // the final event was emitted, so later events are dropped
 }
 
@@ -166,12 +166,12 @@ func (r *run) notice(n *pb.Note) {
 	r.note(n)
 }
 
-// notef says what the client does. A message with a remedy needs a kind of its own.
+// notef emits a note about what the client is doing. For a message with a remedy, define a note.Kind instead.
 func (r *run) notef(format string, args ...any) {
 	r.note(note.ClientNotice.New("message", protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)))
 }
 
-// hintf is notef for a note that --quiet hides.
+// hintf is like notef, but --quiet hides the note.
 func (r *run) hintf(format string, args ...any) {
 	r.note(note.ClientHint.New("message", protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)))
 }

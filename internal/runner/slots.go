@@ -19,7 +19,7 @@ const (
 	spareFiles = 64
 )
 
-// slots returns the number of slots for a local job. It emits a note if they are too few for the job's
+// slots returns the number of slots for a local job. It emits a note if there are too few for the job's
 // concurrency.
 func (r *run) slots(local Local) int {
 	slots, limit := slotsForConcurrency(r.spec, local)
@@ -34,7 +34,8 @@ func (r *run) slots(local Local) int {
 	return slots
 }
 
-// slotsForConcurrency returns the slots for a job's concurrency. If they are too few, it also names their limit.
+// slotsForConcurrency returns the number of slots for a job's concurrency. If it can't provide enough, it also
+// returns the name of the limit that prevents it.
 func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string) {
 	stages, wanted := slotStages(spec)
 	overlapping := pipelineSlots(spec, local.Slots)
@@ -54,8 +55,8 @@ func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string
 	return max(wanted, min(overlapping, most)), ""
 }
 
-// pipelineSlots returns the slots with which a job's Python functions can all have their concurrency at once. The
-// functions without one share the cores.
+// pipelineSlots returns the number of slots that lets all of a job's Python functions run at their full
+// concurrency at once. Functions without a concurrency setting share the cores.
 func pipelineSlots(spec *pb.JobSpec, cores int) int {
 	own, common := 0, 0
 	for _, s := range jobspec.Stages(spec) {
@@ -86,7 +87,8 @@ func sharesProcess(s *pb.Stage) bool {
 	return s.GetPythonOptions().GetThreads() || writtenKind(s) == outline.Async
 }
 
-// writtenKind returns the kind of a stage's function, if its own file shows it. Only the planner looks further.
+// writtenKind returns the kind of a stage's function, if the function's own file shows it. Only the planner looks
+// beyond that file.
 func writtenKind(s *pb.Stage) outline.Kind {
 	if _, name, ok := jobspec.SplitPython(s.GetPython()); ok && !isGenerated(s) {
 		return outline.Of(s.GetPythonOptions().GetModule()).Names[name]
@@ -103,7 +105,7 @@ func hostStages(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
 	return own.Stages
 }
 
-// maxOpenFiles returns this process's limit. Go has raised it as far as the system allows.
+// maxOpenFiles returns this process's limit on open files. Go has already raised it as far as the system allows.
 func maxOpenFiles() int {
 	const plenty = 1 << 30
 	var limit syscall.Rlimit

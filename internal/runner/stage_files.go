@@ -14,15 +14,15 @@ import (
 
 // stageFiles are the files that a stage's program or function needs. A file may be listed twice.
 type stageFiles struct {
-	// sent go to other machines, with --upload or --ssh. A command's absolute paths, and the programs on the
-	// PATH, are each machine's own.
+	// sent lists the files that go to other machines, with --upload or --ssh. It omits a command's absolute paths
+	// and the programs on the PATH, which each machine must provide.
 	sent []string
-	// code has the programs, scripts and modules, whose changes matter to a job that continues.
+	// code lists the programs, scripts and modules. Changes to these files matter when a job is continued.
 	code []string
 }
 
 // filesOf decides which files a stage needs: the files that its command or function names, and the local modules
-// that these import. It searches the folders and the working directory for modules.
+// that these files import. It searches the given folders and the working directory for modules.
 func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {
 		return stageFiles{code: []string{self}}
@@ -58,14 +58,14 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 
 func pythonPath() []string { return filepath.SplitList(os.Getenv("PYTHONPATH")) }
 
-// varies stands for a placeholder or a variable in a word. No path has this byte.
+// varies replaces a placeholder or a variable in a word. No path contains this byte.
 const varies = "\x00"
 
 var (
 	variable = regexp.MustCompile(`\$?\{[^{}\s:]*\}|\$\w+`)
-	// quotedWord matches a name that scriptWords cuts into pieces, such as "my script.sh".
+	// quotedWord matches a quoted name that scriptWords would split, such as "my script.sh".
 	quotedWord = regexp.MustCompile(`"[^"]+"|'[^']+'`)
-	// scriptOption precedes a script, as in sh -ec.
+	// scriptOption matches an option that is followed by a script, as in sh -ec.
 	scriptOption = regexp.MustCompile(`^-[a-z]*c$`)
 )
 

@@ -22,12 +22,12 @@ import (
 
 // Submission configures a job that runs on a cluster.
 type Submission struct {
-	// Key makes the submission safe to repeat: it finds the same job, and continues it if it is incomplete.
-	// Key may be empty.
+	// Key makes the submission safe to repeat. A repeated submission finds the same job, and continues the job if
+	// it is incomplete. Key may be empty.
 	Key string
-	// Receipt has the server and the client's output. Submit completes and saves it, unless it is nil.
+	// Receipt names the server and the client's output. Submit fills in the rest and saves it. It may be nil.
 	Receipt *recordpb.Header
-	// Delivered is the ID of the complete job whose result the output file already has, if any.
+	// Delivered is the ID of a complete job whose result is already in the output file, or "".
 	Delivered string
 	// Request holds further options for api.Client.Submit, such as the user's name.
 	Request []api.SubmitOption

@@ -30,8 +30,8 @@ func (r *run) summarize(job *pb.Job) {
 	}
 }
 
-// noteChanges emits the notes about what the output's format has changed. CSV on standard output gets none,
-// because it is the default in a pipe.
+// noteChanges emits the notes about values that the output's format has changed. It emits none for CSV on standard
+// output, because CSV is the default in a pipe.
 func (r *run) noteChanges(job *pb.Job) {
 	printsCSV := r.summary.GetOutput() == nil && r.Output != nil && r.Output.Format == output.CSV
 	if !api.HasResult(job) || printsCSV && !r.Output.CanReset() {
@@ -58,9 +58,10 @@ func isAboutWriting(n *pb.Note) bool {
 // maxTold is roughly how many notices a run remembers.
 const maxTold = 200
 
-// emitNotices emits the job's other notices once, unless the planner has raised the same doubt.
+// emitNotices emits each of the job's notices once, except for those that noteChanges handles. It skips a notice
+// about dropped nanoseconds if the planner has already warned about that column's type.
 func (r *run) emitNotices(job *pb.Job) {
-	if len(r.told) > maxTold { // a stream's old notes don't return
+	if len(r.told) > maxTold { // forget notes that a stream has dropped; they don't return
 		r.told = slices.DeleteFunc(r.told, func(n *pb.Note) bool { return !note.Contains(job.GetNotes(), n) })
 	}
 	for _, n := range note.Select(job.GetNotes(), note.Notice) {

@@ -192,7 +192,7 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 	return u.files, err
 }
 
-// withoutURLs returns a source with only its local entries. Workers read the others themselves.
+// withoutURLs returns a source with only its local entries. Workers read the URLs directly.
 func withoutURLs(src *pb.Source) *pb.Source {
 	local := proto.CloneOf(cmp.Or(src, &pb.Source{}))
 	local.Files = slices.DeleteFunc(local.Files, func(entry string) bool { return location.IsURL(absolute(src.GetFolder(), entry)) })
@@ -281,7 +281,8 @@ func (u *uploadList) addWithImports(path string) error {
 	return nil
 }
 
-// eachFile visits a file, or all files below a folder. It follows links, which model caches use.
+// eachFile visits a file, or all files below a folder. It follows symbolic links, because caches of machine
+// learning models use them.
 func eachFile(path string, visit func(string) error) error {
 	switch info, err := os.Stat(path); {
 	case err != nil:

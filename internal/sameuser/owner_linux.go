@@ -17,7 +17,7 @@ type socketID struct {
 	Cookie               int64
 }
 
-// anyCookie finds a socket by its addresses alone.
+// anyCookie makes the kernel look up a socket by its addresses alone.
 const anyCookie = -1
 
 // request is a message with an inet_diag_req_v2.
@@ -44,7 +44,7 @@ func ownerOf(at, peer *net.TCPAddr) (int, error) {
 		return 0, errors.New("the connection is closed, or the kernel lacks the module tcp_diag")
 	case err != nil:
 		return 0, fmt.Errorf("ask the kernel with sock_diag: %w", err)
-	case s.State == unix.BPF_TCP_LISTEN: // the kernel has found only the port
+	case s.State == unix.BPF_TCP_LISTEN: // the kernel found only the listening socket
 		return 0, errNotAccepted
 	case s.Inode != 0: // otherwise no process holds the socket, and the kernel may report root
 		return int(s.User), nil

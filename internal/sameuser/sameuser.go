@@ -1,8 +1,8 @@
 // Package sameuser decides whether the other end of a TCP connection belongs to this process's Unix user.
-// It asks the kernel about the connection itself, so a port that changes hands can't mislead it. Its callers
-// decide which connections need the check.
+// It asks the kernel about the connection itself, so a port that another user takes over can't mislead it.
+// Its callers decide which connections need the check.
 //
-// Only Linux is asked. On other systems, every connection within the machine passes.
+// The check works only on Linux. On other systems, every connection within the machine passes.
 package sameuser
 
 import (
@@ -14,12 +14,13 @@ import (
 	"time"
 )
 
-// ErrOther means that the peer is known to be foreign. After any other error, its user is unknown.
+// ErrOther means that the peer is known to belong to another user or machine. After any other error, the peer's
+// user is unknown.
 var ErrOther = errors.New("belongs to another user or machine")
 
 var errNotAccepted = errors.New("no process has accepted the connection")
 
-// The range of the pauses while a server has not accepted a connection.
+// The shortest and longest pause while waiting for a server to accept a connection.
 const firstPause, longestPause = 50 * time.Microsecond, 50 * time.Millisecond
 
 // Check returns an error unless the peer of an accepted connection belongs to this user. It never waits.
@@ -38,8 +39,8 @@ func Check(c net.Conn) error {
 	return nil
 }
 
-// CheckServer is Check for a dialed connection. It waits until the server has accepted the connection,
-// which has no owner before that.
+// CheckServer is like Check, for a dialed connection. It waits until the server has accepted the connection,
+// because the server's socket has no owner before that.
 func CheckServer(ctx context.Context, c net.Conn) error {
 	for pause := firstPause; ; pause = min(2*pause, longestPause) {
 		err := Check(c)

@@ -63,7 +63,8 @@ func TestTheConnectionCountsAndNotThePort(t *testing.T) {
 	}
 }
 
-// The kernel reports root, or the owner of the port, for these sockets.
+// For a socket that no process holds, the kernel reports root or the port's owner as the user. The check must not
+// trust that.
 func TestSocketsWithoutAProcessFail(t *testing.T) {
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()

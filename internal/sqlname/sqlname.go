@@ -15,7 +15,7 @@ func Equal(a, b string) bool {
 	return true
 }
 
-// Fold returns the spelling that all equal names share, as a key for maps.
+// Fold returns a canonical spelling that is the same for all equal names, for use as a map key.
 func Fold(name string) string {
 	folded := []byte(name)
 	for i, c := range folded {

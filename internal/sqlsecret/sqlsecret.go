@@ -27,9 +27,10 @@ const (
 
 // Parts of patterns. They match text in lower case.
 const (
-	// connection is a statement or a call that opens a database, up to a place in its first string.
+	// connection matches a statement or a call that opens a database, up to any position in its first string.
 	connection = `(attach\s+((or|replace|database|if|not|exists)\s+)*|(postgres|mysql)_\w+\s*\(\s*)(e?'|\$\$)[^']*`
-	// password is user:password@. A secret key may hold a slash, but digits and a slash are a port.
+	// password matches user:password@ in a URL. A secret key may contain a slash, but digits followed by a slash
+	// are taken for a port.
 	password = `://[\w.~-][\w.~%-]*:(\d+|\d*[^\s'"/\d][^\s'"]*)@\w`
 	// value is the start of a parameter's value, as opposed to a wildcard or a placeholder.
 	value = `([\w+/-]|%[0-9a-f]{2})`

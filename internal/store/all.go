@@ -30,8 +30,8 @@ func DeleteAll(ctx context.Context, s Store, prefix string) error {
 	return DeleteIf(ctx, s, prefix, func(Object) bool { return true })
 }
 
-// DeleteIf deletes the objects whose names begin with a prefix and that meet a condition. An
-// object that can't be deleted doesn't keep it from deleting the others; it returns the first error.
+// DeleteIf deletes the objects whose names begin with a prefix and that meet a condition. If a deletion fails, it
+// continues with the other objects, and returns the first error.
 func DeleteIf(ctx context.Context, s Store, prefix string, obsolete func(Object) bool) error {
 	var group errgroup.Group
 	group.SetLimit(deletesAtOnce)

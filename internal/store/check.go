@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// ErrUnfit means that Check saw the storage violate a guarantee of Store. Don't retry:
-// a second run could pass by luck. Its other errors may be transient.
+// ErrUnfit means that Check saw the storage violate a guarantee of Store. Don't retry: a second run could pass by
+// luck. Other errors of Check may be transient.
 var ErrUnfit = errors.New("this storage is unsuitable as a store")
 
 const (
@@ -66,8 +66,8 @@ func (t trial) createAgain(ctx context.Context) error {
 	return t.expectContent(ctx, "one", "first")
 }
 
-// contestedObjects is enough to catch nearly every store whose Create checks for the name and then
-// writes, in two steps.
+// contestedObjects is the number of objects that createConcurrently creates. It is enough to catch nearly every
+// store whose Create checks for the name and writes in two separate steps.
 const contestedObjects = 128
 
 // createConcurrently creates many objects, each twice at the same time.

@@ -12,7 +12,7 @@ var ErrDamaged = errors.New("damaged")
 
 // Damage is the error for a damaged object. It wraps ErrDamaged.
 type Damage struct {
-	Object  string // empty for an output that a message carries
+	Object  string // empty for an inline output
 	Problem string // a sentence that calls the object "it"
 }
 
@@ -30,13 +30,13 @@ func (d *Damage) Unwrap() error { return ErrDamaged }
 // WrongChecksum is the Problem of an object whose bytes have changed.
 const WrongChecksum = "it doesn't match its checksum"
 
-// DamageAdvice ends a message that tells a job's user of damage.
+// DamageAdvice is the advice at the end of a message that tells a user about damage.
 const DamageAdvice = "submit the job again (with a new --key, if it would continue this one); millrace admin store check lists all damage"
 
 type damageKey struct{}
 
-// WatchDamage returns a context whose reads keep the first damage that they find in first. A read
-// error may pass through DuckDB or a user's program, which can reword or ignore it.
+// WatchDamage returns a context in which reads store the first damage that they find in *first. The returned read
+// error is not enough, because it may pass through DuckDB or a user's program, which can reword or ignore it.
 func WatchDamage(ctx context.Context, first *atomic.Pointer[Damage]) context.Context {
 	return context.WithValue(ctx, damageKey{}, first)
 }
@@ -50,8 +50,8 @@ func Damaged(ctx context.Context, object, problem string) error {
 	return d
 }
 
-// ReadIntact is ReadAll for bytes that have a checksum. If they aren't intact, it reads them once
-// more, because they may have changed in transit. A missing object counts as damaged.
+// ReadIntact is like ReadAll, for bytes that have a checksum. If intact rejects the bytes, it reads them once
+// more, because they may have been corrupted in transit. A missing object counts as damaged.
 func ReadIntact(ctx context.Context, s Store, name string, offset, length int64, intact func([]byte) bool) ([]byte, error) {
 	for range 2 {
 		data, err := ReadAll(ctx, s, name, offset, length)

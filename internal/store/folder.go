@@ -36,7 +36,7 @@ const (
 	tempFolder        = ".aside" // holds temporary files; not a valid object name
 	abandonedAfter    = 15 * time.Minute
 	maxDurableFolders = 10_000
-	maxLinkTries      = 100 // of link, whose folder a concurrent Delete can remove
+	maxLinkTries      = 100 // for Folder.link, as a concurrent Delete can remove the folder
 )
 
 // OpenFolder opens a store in a folder. It creates the folder, but not its parent.
@@ -128,8 +128,8 @@ func (f *Folder) create(ctx context.Context, name string, content io.Reader) (in
 	return file.info.Size(), f.publish(file, name)
 }
 
-// publish links a temporary file to an object's name and syncs the folder. It also syncs
-// before it returns ErrExists, because the winner may not have synced yet.
+// publish links a temporary file to an object's name and syncs the folder. It also syncs before it returns
+// ErrExists, because the object's creator may not have synced yet.
 func (f *Folder) publish(file tempFile, name string) error {
 	err := f.link(file.name, name)
 	switch {

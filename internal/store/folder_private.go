@@ -14,8 +14,8 @@ import (
 // topFolders are the entries that Millrace makes at the top of a store.
 var topFolders = []string{tempFolder, checkFolder, "jobs", "log", "probe", "runs"}
 
-// openPrivate opens a store's folder, and closes the store to other users. They could read the jobs'
-// secrets there, or plant a job.
+// openPrivate opens a store's folder, and denies other users access to the store. Otherwise they could read the
+// jobs' secrets, or plant a job.
 func openPrivate(path string) (*os.Root, error) {
 	info, err := private.Stat(path)
 	if err != nil {
@@ -57,8 +57,9 @@ func protectRoot(root *os.Root, mode fs.FileMode) error {
 	return nil
 }
 
-// forbiddenModes returns the permissions that topFolders must lack. A project's own "log" or "runs" stays
-// readable, because the store's new files in it are private. A copy of a store may have readable files.
+// forbiddenModes returns the permission bits that topFolders must not have. A project's own "log" or "runs" folder
+// may stay readable, because the store creates private files in it. In a copy of a store the files may be
+// readable, so the folders must be private.
 func forbiddenModes(root *os.Root) fs.FileMode {
 	isOpen := func(name string) bool {
 		info, err := root.Lstat(name)

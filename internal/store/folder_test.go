@@ -34,7 +34,7 @@ func TestPublishIsIdempotent(t *testing.T) {
 	}
 }
 
-// existingFolder enters a new folder that has a folder "store" with one folder in it.
+// existingFolder changes to a new working directory that contains a folder "store" with one subfolder.
 func existingFolder(t *testing.T, mode fs.FileMode, entry string) {
 	t.Chdir(t.TempDir())
 	if err := errors.Join(os.MkdirAll("store/"+entry, 0o755), os.Chmod("store", mode)); err != nil {

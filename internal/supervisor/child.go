@@ -13,13 +13,13 @@ import (
 type Child struct {
 	// Supervisor is a random number that is the same for all children of one supervisor. It is not 0.
 	Supervisor uint64
-	// Crash is the end of the last child that had started; nil for the first child.
+	// Crash describes how the last successfully started child ended. It is nil for the first child.
 	Crash *Crash
 	// Files are Config.Files.
 	Files []*os.File
-	// Drain and Stop are closed when those of Config are.
+	// Drain and Stop are closed when Config.Drain and Config.Stop are closed.
 	Drain, Stop chan struct{}
-	// Restart ends the process at once. Its successor gets the reason and the note in its Crash.
+	// Restart ends the process at once. The next child gets the reason and the note in Child.Crash.
 	Restart func(reason string, note []byte)
 
 	mu      sync.Mutex
@@ -57,13 +57,14 @@ func Join(settings any) (*Child, error) {
 	return c, nil
 }
 
-// inherit returns a file from the supervisor. The child's own programs don't get it.
+// inherit returns a file that was inherited from the supervisor. Programs that the child starts don't inherit it.
 func inherit(fd int) *os.File {
 	syscall.CloseOnExec(fd)
 	return os.NewFile(uintptr(fd), "a file from the supervisor")
 }
 
-// obey passes on the orders, each of which comes once. It ends the process when the supervisor is gone.
+// obey receives the supervisor's orders, and closes Drain or Stop accordingly. Each order is sent at most once. It
+// ends the process when the supervisor is gone.
 func (c *Child) obey(orders *json.Decoder) {
 	for o := order(""); orders.Decode(&o) == nil; {
 		close(map[order]chan struct{}{drain: c.Drain, stop: c.Stop}[o])
@@ -71,7 +72,8 @@ func (c *Child) obey(orders *json.Decoder) {
 	die()
 }
 
-// Started reports that the child's settings work. Its successors get the settings of its last call.
+// Started tells the supervisor that the child has started successfully. Later children get the settings from the
+// last call of Started.
 func (c *Child) Started(settings any) error {
 	encoded, err := json.Marshal(settings)
 	if err == nil {

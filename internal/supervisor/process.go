@@ -20,7 +20,7 @@ const childVariable = "MILLRACE_SUPERVISED"
 
 // The descriptors that a child inherits after the standard ones.
 const (
-	ordersFD    = 3 + iota // the briefing, then orders; it ends with the supervisor
+	ordersFD    = 3 + iota // the briefing, then orders; closed when the supervisor exits
 	reportsFD              // reports
 	crashFD                // the Go runtime's copy of its crash message
 	firstFileFD            // Config.Files
@@ -33,7 +33,7 @@ type process struct {
 	ended                  chan syscall.WaitStatus
 
 	readers   sync.WaitGroup
-	said      report // all reports together
+	said      report // all of the child's reports, merged
 	lastWords string // the first line of the crash message
 }
 
@@ -79,7 +79,7 @@ func (p *process) close() {
 	_ = p.Release()
 }
 
-// send sends a message. A child that can't receive it has ended, which wait reports.
+// send sends a message to the child. It ignores errors: they mean that the child has ended, which wait reports.
 func (p *process) send(message any) { _ = json.NewEncoder(p.orders).Encode(message) }
 
 // readReports merges the child's reports: each one sets only its own field.
@@ -88,7 +88,7 @@ func (p *process) readReports() {
 	}
 }
 
-// maxLastWords limits the line that is kept of a crash message, in bytes.
+// maxLastWords limits the saved line of a crash message, in bytes.
 const maxLastWords = 300
 
 func (p *process) readCrash() {

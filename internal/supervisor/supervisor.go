@@ -22,14 +22,14 @@ type Config struct {
 	Settings any
 	// Files are passed to every child, and stay open between two children.
 	Files []*os.File
-	// MemoryBytes is the memory beyond which the child is killed. MemoryName describes that limit to users.
+	// MemoryBytes is the memory limit above which the child is killed. MemoryName describes that limit to users.
 	MemoryBytes int64
 	MemoryName  string
 	// Drain and Stop are closed to ask the child to exit: gracefully, or at once. No child starts afterwards.
 	Drain, Stop <-chan struct{}
 	// Kill is closed after Stop, to kill a child that is still there. It may be nil.
 	Kill <-chan struct{}
-	// Patience is how long Run goes on while no child starts; 0 means forever.
+	// Patience is how long Run keeps trying while no child starts successfully; 0 means forever.
 	Patience time.Duration
 	// Logger gets a line for each crash.
 	Logger *slog.Logger
@@ -76,9 +76,9 @@ type report struct {
 // child that fails to start.
 const minInterval, maxInterval = 250 * time.Millisecond, 30 * time.Second
 
-// Run runs one child after another, until one exits by itself, and returns its exit status. It
-// returns a *Crash if the first child crashes before it has started, or a started child after Drain.
-// If a later child fails to start, Run tries again, because the settings have worked before.
+// Run runs one child after another, until a child exits cleanly, and returns that child's exit status. It returns
+// a *Crash if the first child crashes before calling Started, or if a started child crashes after Drain. If a
+// later child fails to start, Run tries again, because the settings have worked before.
 func Run(c Config) (status int, err error) {
 	runtime.LockOSThread() // Linux kills the child when the thread that started it ends
 	defer runtime.UnlockOSThread()
@@ -104,7 +104,7 @@ func Run(c Config) (status int, err error) {
 			lastWorked = time.Now()
 		case c.Patience > 0 && time.Since(lastWorked) > c.Patience:
 			return 0, e.crash
-		default: // the earlier crash stays, because no child has reported it yet
+		default: // keep the earlier crash, because no child has reported it yet
 			interval = min(2*interval, maxInterval)
 		}
 		b.Crash.Count = count
@@ -113,7 +113,7 @@ func Run(c Config) (status int, err error) {
 		select {
 		case <-time.After(pause):
 		case <-c.Drain:
-			return 0, nil // nothing runs that could be drained
+			return 0, nil // no child is running, so there is nothing to drain
 		}
 	}
 }

@@ -29,7 +29,8 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// act is the child. Its settings are a list of deeds, one for each child. It writes the previous crash to its file.
+// act is the child's main function. Its settings are a list of actions, one for each successive child. It writes
+// the previous crash to its file.
 func act() {
 	var deeds []string
 	c, err := Join(&deeds)

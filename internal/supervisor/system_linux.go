@@ -27,8 +27,8 @@ func processName() string {
 	return strings.TrimSpace(string(name))
 }
 
-// setUpChild gives the child the supervisor's name in place of "exe". It also makes the kernel kill the
-// child before the supervisor when memory runs out. The child can work without either.
+// setUpChild gives the child the supervisor's process name instead of "exe". It also makes the kernel kill the
+// child before the supervisor when memory runs out. Both steps are optional, so errors are ignored.
 func setUpChild(name string) {
 	_ = os.WriteFile("/proc/self/comm", []byte(name), 0)
 	const path, raise, most = "/proc/self/oom_score_adj", 100, 1000
@@ -50,17 +50,18 @@ func memoryOf(pid int) int64 {
 	return (kibibytes("VmRSS") - kibibytes("RssFile") + kibibytes("VmSwap")) << 10
 }
 
-// reaped is the argument of wait4 for waiting for a child: any process, because orphans must be reaped too.
+// reaped returns the PID argument for wait4. It selects any child process, because orphans must be reaped too.
 func reaped(int) int { return -1 }
 
 // adoptOrphans makes this process the parent of every descendant whose own parent ends. The returned
 // function kills them, and their descendants. It spares the children that this process has now, such
 // as the reader of `2> >(tee log)`.
 func adoptOrphans() (kill func()) {
-	_ = unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) // without it, only the programs' own guard kills them
+	// If this fails, only the programs' own guard kills the orphans.
+	_ = unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 	spared := children()
 	return func() {
-		const maxSweeps, pause = 500, time.Millisecond // a process that waits for a broken disk doesn't end
+		const maxSweeps, pause = 500, time.Millisecond // give up eventually: a process stuck on a broken disk never ends
 		for range maxSweeps {
 			orphans := slices.DeleteFunc(children(), func(pid int) bool { return slices.Contains(spared, pid) })
 			if len(orphans) == 0 {

@@ -16,7 +16,7 @@ const measureEvery = time.Second
 
 func executable() (string, error) { return os.Executable() }
 
-// attributes returns none. The child exits when its pipe from the supervisor ends.
+// attributes returns nil. The child exits when its pipe from the supervisor is closed.
 func attributes() *syscall.SysProcAttr { return nil }
 
 // processName and setUpChild do nothing: the child has the program's name already.
@@ -30,7 +30,7 @@ func memoryOf(pid int) int64 {
 	return kibibytes << 10
 }
 
-// reaped is the argument of wait4 for waiting for a child.
+// reaped returns the PID argument for wait4.
 func reaped(pid int) int { return pid }
 
 // adoptOrphans does nothing: the programs of a dead child can't be found here. Their input and output are closed.

@@ -10,7 +10,7 @@ import (
 func TestIdleConnectionsLockNoReaderOut(t *testing.T) {
 	s := serve(t, nil)
 	for address, path := range map[string]string{s.MetricsAddr(): "/metrics", s.ProfilesAddr(): "/debug/pprof/"} {
-		for range 10 * maxReaders { // in a queue they would take 50 s to time out
+		for range 10 * maxReaders { // if they were queued, they would take 50 s to time out
 			idle, err := net.Dial("tcp", address)
 			if err != nil {
 				t.Fatal(err)

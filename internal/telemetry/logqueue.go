@@ -14,20 +14,20 @@ const (
 	// AuditMessage is the message of an audit line.
 	AuditMessage = "audit"
 
-	// maxQueuedBytes limits the lines that wait for the writer. Audit lines may fill the queue
-	// further, to maxAuditBytes, so that other lines can't push them out.
+	// maxQueuedBytes limits the lines that wait for the writer. Audit lines may fill the queue up to
+	// maxAuditBytes, so that other lines can't crowd them out.
 	maxQueuedBytes, maxAuditBytes = 4 << 20, 32 << 20
 	// flushPatience is how long Close waits for a writer that accepts nothing.
 	flushPatience = 2 * time.Second
 )
 
-// LogQueue keeps a blocked log from blocking its process. It formats lines at once, and writes
-// them in order from its own goroutine. When the queue is full, it drops new lines, counts them, and
-// logs that count when the writer works again.
+// LogQueue prevents a blocked log writer from blocking the process. It formats lines at once, and writes them in
+// order from its own goroutine. When the queue is full, it drops new lines, counts them, and logs that count when
+// the writer works again.
 type LogQueue struct {
 	to      io.Writer
 	handler queueHandler
-	notices *slog.Logger  // writes past the queue; belongs to run
+	notices *slog.Logger  // bypasses the queue; used only by run
 	written chan struct{} // gets a token after each line, and is closed after the last
 
 	mu       sync.Mutex
@@ -42,7 +42,7 @@ type LogQueue struct {
 // lineCount is a number of log lines, and how many of them are audit lines.
 type lineCount struct{ all, audit int64 }
 
-// NewLogQueue starts a queue for a writer. Format returns a handler that writes each line in one
+// NewLogQueue starts a queue for a writer. The function format must return a handler that writes each line in one
 // call, as slog's handlers do. The caller must Close the queue.
 func NewLogQueue(to io.Writer, format func(io.Writer) slog.Handler) *LogQueue {
 	q := &LogQueue{to: to, notices: slog.New(format(to)), written: make(chan struct{}, 1)}
@@ -55,7 +55,7 @@ func NewLogQueue(to io.Writer, format func(io.Writer) slog.Handler) *LogQueue {
 // Logger returns a logger that never blocks.
 func (q *LogQueue) Logger() *slog.Logger { return slog.New(q.handler) }
 
-// LoggerWith is Logger, and also passes each line to another handler, which must not block.
+// LoggerWith is like Logger, but also passes each line to another handler, which must not block.
 func (q *LogQueue) LoggerWith(other slog.Handler) *slog.Logger {
 	return slog.New(queueHandler{slog.NewMultiHandler(q.handler.Handler, other), slog.NewMultiHandler(q.handler.audit, other), q})
 }

@@ -40,7 +40,8 @@ const (
 	maxHeaderBytes = 16 << 10
 	readTimeout    = 5 * time.Second
 	idleTimeout    = 2 * time.Minute
-	// writeTimeout limits a response. Package pprof adds the requested duration of a profile.
+	// writeTimeout limits the time for writing a response. Package pprof extends it by the requested duration of a
+	// profile.
 	writeTimeout = 10 * time.Second
 )
 

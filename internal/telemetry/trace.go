@@ -75,8 +75,8 @@ func TraceParent(ctx context.Context) string {
 	return carrier[Header]
 }
 
-// WithTraceParent returns a context whose span is the remote one that a Header value
-// identifies. It returns ctx if the value is empty or invalid.
+// WithTraceParent returns a context with the remote span that a Header value identifies. It returns ctx if the
+// value is empty or invalid.
 func WithTraceParent(ctx context.Context, parent string) context.Context {
 	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{Header: parent})
 }

@@ -72,8 +72,8 @@ func OnlyRunsFailed(stats *pb.JobStats) bool {
 	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedRun() })
 }
 
-// WriteFailedRuns is WriteSetAside for failed runs. Each line has the item of a run and how it ended. Unless the
-// job is known to have one step, it also has the command.
+// WriteFailedRuns is like WriteSetAside, for failed runs. Each line has a run's item and says how the run ended.
+// The line also has the command, unless steps is 1.
 func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	failed := stats.GetCounters().GetRecordsSkipped()
 	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))

@@ -36,7 +36,8 @@ func Subject(job *pb.Job) string {
 	return "the job"
 }
 
-// Selects reports whether a list with a filter shows a job whose coordinator can't be asked.
+// Selects reports whether a job matches the filter of a list request. It is for jobs whose coordinator can't be
+// asked.
 func Selects(f *pb.ListJobsRequest, job *pb.Job) bool {
 	switch ended := api.Ended(job.GetState()); {
 	case f.Live && ended, f.Ended && !ended,
@@ -69,7 +70,7 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 	return t
 }
 
-// PlacedJobTable is JobTable with a last column that says where each job is.
+// PlacedJobTable is like JobTable, with an extra last column that says where each job is.
 func PlacedJobTable(jobs []*pb.Job, now time.Time) *Table {
 	t := JobTable(jobs, now)
 	t.Columns = append(t.Columns, Column{Title: "WHERE"})

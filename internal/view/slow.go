@@ -9,13 +9,14 @@ import (
 )
 
 const (
-	// slowRun is the time from which a job's summary says why it was slow.
+	// slowRun is the minimum duration of a job whose summary says why it was slow.
 	slowRun = 10 * time.Second
-	// maxSlowJobs is how many jobs of a cluster show their first reason.
+	// maxSlowJobs limits the slow jobs for which the view of a cluster shows a reason.
 	maxSlowJobs = 3
 )
 
-// writeSlow writes labelled lines on why a job is slow. Without a reason, it lists the long batches.
+// writeSlow writes labelled lines that say why a job is slow. If no reason is known, it lists the long-running
+// batches.
 func writeSlow(to io.Writer, stats *pb.JobStats) {
 	for _, r := range stats.GetReasons() {
 		labelled(to, "slow", r.GetFinding())
@@ -28,7 +29,7 @@ func writeSlow(to io.Writer, stats *pb.JobStats) {
 	}
 }
 
-// slowSummary says why an ended job was slow. A failed job has its error instead.
+// slowSummary says why an ended job was slow. It returns "" for a failed job, whose error is shown instead.
 func slowSummary(job *pb.Job) (text string) {
 	if job.GetStats().GetElapsed().AsDuration() < slowRun || job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		return ""

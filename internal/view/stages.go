@@ -7,8 +7,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// StageTable returns a table with the time of each stage, and of each of its steps. TIME is the sum over
-// all batches, and SHARE compares it with that of all listed stages.
+// StageTable returns a table with the time of each stage, and of each of its steps. TIME is the sum over all
+// batches. SHARE is the fraction of the total time of all listed stages.
 func StageTable(detail *pb.JobDetail) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "STAGE"}, {Title: "TIME", Right: true}, {Title: "SHARE", Right: true}, {Title: "ELAPSED", Right: true, Optional: 2},

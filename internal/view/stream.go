@@ -13,7 +13,8 @@ var streamLimits = map[pb.StreamLimit]string{
 	pb.StreamLimit_STREAM_LIMIT_SINK:   "the sink",
 }
 
-// StreamLimit names the part that limits a running stream's speed, and its slots. It is empty if that is unknown.
+// StreamLimit names the bottleneck of a running stream, and says how many slots the stream has. It returns "" if
+// the bottleneck is unknown.
 func StreamLimit(stats *pb.JobStats) string {
 	s := stats.GetStream()
 	limit, known := streamLimits[s.GetLimit()]

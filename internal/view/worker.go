@@ -29,9 +29,9 @@ func WorkerTable(workers []*pb.Worker) *Table {
 	return t
 }
 
-// usageTable is WorkerTable with the cores and the memory that the workers use.
+// usageTable is like WorkerTable, but also shows the cores and the memory that the workers use.
 func usageTable(workers []*pb.Worker) *Table {
-	const after = 2 // the name and the state
+	const after = 2 // the new columns follow the name and the state
 	t := WorkerTable(workers)
 	t.Columns = slices.Insert(t.Columns, after, Column{Title: "CPU", Right: true, Optional: 3}, Column{Title: "MEMORY", Right: true, Optional: 3})
 	for i, w := range workers {

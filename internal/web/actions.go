@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/web/page"
 )
 
-// action is what a button does.
+// action describes the effect of a button.
 type action struct {
 	on, verb string
 	inRun    bool // it also works in a Run, whose workers and coordinator end with the job
@@ -75,8 +75,8 @@ func (s *Site) perform(a action) http.HandlerFunc {
 
 func (s *Site) jobPath(id string) string { return s.Root() + "jobs/" + url.PathEscape(id) }
 
-// Entrance returns the path for the person who starts the site. It lets their browser act, and leads on
-// to the first page.
+// Entrance returns the path for the user who starts the site. Opening it authorizes the browser to perform
+// actions, and redirects to the first page.
 func (s *Site) Entrance() string { return "/" + s.actionKey }
 
 func sameKey(given, key string) bool {
@@ -88,8 +88,8 @@ func (s *Site) hasActionKey(r *http.Request) bool {
 	return sameKey(path.Base(strings.TrimSpace(r.PostFormValue("key"))), s.actionKey)
 }
 
-// enter puts the action key into the browser's local storage, from where the pages' script adds it to
-// forms. A cookie would leak the key, because browsers send cookies to every port of a host.
+// enter puts the action key into the browser's local storage. The pages' script takes the key from there and adds
+// it to forms. A cookie would leak the key, because browsers send cookies to every port of a host.
 func (s *Site) enter(w http.ResponseWriter) {
 	first := s.Root()
 	if run, ok := s.source.(*Run); ok {

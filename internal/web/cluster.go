@@ -23,7 +23,8 @@ const (
 	rereadEvery = 5 * time.Second
 	// lastLogsWithin is how long after a job's end its workers may still store program output.
 	lastLogsWithin = time.Minute
-	// A log can only be read from its start, and each page is an object in the store.
+	// Limits on reading a job's log. They are needed because a log can only be read from its start, and each page
+	// is a separate object in the store.
 	maxLogPages, maxLogBytes = 200, 2 << 20
 	// maxCachedJobs limits the jobs whose content is in memory.
 	maxCachedJobs = 2 * protocol.MaxQuestions
@@ -112,7 +113,7 @@ func (c *Cluster) job(ctx context.Context, detail *pb.JobDetail) page.Job {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if time.Since(s.read) >= rereadEvery {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), callWithin) // other tabs use the outcome
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), callWithin) // other tabs use the result of this read
 		defer cancel()
 		if !s.resultFinal {
 			s.result, s.resultFinal = c.readResult(ctx, detail)
@@ -139,7 +140,7 @@ func (c *Cluster) readResult(ctx context.Context, detail *pb.JobDetail) (_ *page
 	if err != nil {
 		return &page.Result{Note: fmt.Sprintf("The result can't be read: %v.", err)}, api.CodeOf(err) == api.Forbidden
 	}
-	return resultOf(preview, mask.Own()), true // only the coordinator knows the job's secrets
+	return resultOf(preview, mask.Own()), true // mask this process's secrets; only the coordinator knows the job's
 }
 
 // readOutput returns the end of a job's program output, and whether another read would return the same.

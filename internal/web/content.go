@@ -48,7 +48,7 @@ func (t *tail) add(entry *pb.LogEntry) {
 	}
 }
 
-// remark returns a line of our own among the program output.
+// remark returns a line by Millrace itself, to show among the program output.
 func remark(format string, args ...any) *pb.LogEntry {
 	return &pb.LogEntry{Time: timestamppb.Now(), Worker: "millrace", Text: fmt.Sprintf(format+"\n", args...)}
 }
@@ -68,8 +68,8 @@ type letters struct {
 	count int64 // the number of letters that the last read expected
 }
 
-// update reads the letters again if the job has new ones to show. After an error it keeps the old ones:
-// the page still has the number of bad records, and their errors.
+// update reads the dead letters again if the job has new letters to show. After an error it keeps the old letters.
+// The page then still shows the number of bad records, and their errors.
 func (l *letters) update(ctx context.Context, client *api.Client, job *pb.Job) {
 	next := letters{count: min(job.GetStats().GetCounters().GetRecordsSkipped(), maxLetters)}
 	if job.GetDeadLettersDropped() {

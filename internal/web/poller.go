@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// pollEvery is how long an answer is used.
+	// pollEvery is how long an answer is cached.
 	pollEvery = time.Second
 	// watchedFor is how long a question is repeated after a tab has last asked it.
 	watchedFor = 3 * pollEvery
@@ -26,8 +26,8 @@ const (
 
 type inspectFunc func(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
 
-// poller answers all open tabs with one call per second. It has no goroutine: the first tab that finds
-// its answer too old asks for the others too.
+// poller answers all open tabs with one call to the coordinator per second. It has no goroutine: the first tab
+// that finds its answer too old makes the call for all tabs.
 type poller struct {
 	inspect inspectFunc
 	now     func() time.Time
@@ -50,7 +50,7 @@ func newPoller(inspect inspectFunc) *poller { return &poller{inspect: inspect, n
 func (p *poller) ask(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err := ctx.Err(); err != nil { // or else abandoned requests pile up while the coordinator hangs
+	if err := ctx.Err(); err != nil { // otherwise abandoned requests pile up while the coordinator hangs
 		return nil, err
 	}
 	now := p.now()
@@ -63,7 +63,7 @@ func (p *poller) ask(ctx context.Context, request *pb.InspectRequest) (*pb.Inspe
 			return q.answer, q.err
 		}
 	}
-	// A new question goes alone, so that an invalid one can't fail the other tabs.
+	// Send a new question in a call of its own, so that an invalid question can't fail the other tabs.
 	q := &question{request: request, asked: now}
 	p.refresh(q, nil)
 	if q.err == nil && len(p.watched) < maxWatched {

@@ -25,18 +25,19 @@ type Run struct {
 	// Secrets are hidden in the result and the program output. The coordinator masks everything else.
 	Secrets mask.Secrets
 
-	mu      sync.Mutex // held during a call, so that the coordinator outlives the call
+	mu      sync.Mutex // held during a call, so that the coordinator can't stop meanwhile
 	id      string
 	client  *api.Client // nil after the job
 	last    *pb.InspectResponse
 	lastErr error
 	letters letters
 
-	outputMu sync.Mutex // programs must not wait for a call
+	outputMu sync.Mutex // separate from mu, as programs must not wait for a call
 	output   tail
 }
 
-// Attach shows a job. Call detach before the job's coordinator stops; further calls do nothing.
+// Attach makes the Run show a job. Call detach before the job's coordinator stops. Further calls of detach do
+// nothing.
 func (r *Run) Attach(client *api.Client, id string) (detach func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -36,7 +36,7 @@ func parameter(text string) string {
 	return protocol.Clip(strings.ToValidUTF8(strings.TrimSpace(text), "?"), maxParameterBytes)
 }
 
-// filterOf reads the filter in an address. Invalid values select everything.
+// filterOf reads the filter from a request's URL. Invalid values select everything.
 func filterOf(r *http.Request) page.Filter {
 	query := r.URL.Query()
 	skip, _ := strconv.ParseUint(query.Get("skip"), 10, 30)

@@ -1,6 +1,6 @@
-// Package web serves the pages about jobs and workers. It decides who may look and who may act, and
-// when the coordinator is asked. Package page draws the pages, and the caller chooses the address and
-// the credentials.
+// Package web serves the pages about jobs and workers. It decides who may view them and who may perform actions,
+// and when the coordinator is queried. Package page draws the pages, and the caller chooses the address and the
+// credentials.
 package web
 
 import (
@@ -35,7 +35,7 @@ type Source interface {
 type Site struct {
 	source Source
 	poller *poller
-	// The view key is in each page's address. The action key is in no page and in no page's address.
+	// The view key is in each page's URL. The action key never appears in a page or in a page's URL.
 	viewKey, actionKey string
 	pages              http.Handler
 	origins            http.CrossOriginProtection
@@ -58,7 +58,7 @@ func New(source Source) *Site {
 	return s
 }
 
-// Root returns the path of the home page. It grants no action.
+// Root returns the path of the home page. This path permits viewing, but no actions.
 func (s *Site) Root() string { return "/" + s.viewKey + "/" }
 
 // maxFormBytes limits a request's body, which holds only a key.

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/web/page"
 )
 
-// echo is a Source that has each job that it is asked for, except "gone".
+// echo is a Source that returns a job for every ID, except "gone".
 type echo struct{ calls, actions int }
 
 func (e *echo) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {

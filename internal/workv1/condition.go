@@ -2,18 +2,21 @@ package workv1
 
 import "slices"
 
-// Statistics say how some values of a column relate to the value of a Condition.
+// Statistics describe how a column's values in a set of rows compare with the value in a Condition.
 type Statistics struct {
-	// Least and Most compare the least and the greatest of the values with it: -1, 0 or 1.
+	// Least and Most are the results of comparing the minimum and the maximum with the Condition's value: -1, 0 or
+	// 1.
 	Least, Most int
-	// HasNulls and HasValues are false if all of the values are known to be not NULL, or to be NULL.
+	// HasNulls is false if no value is NULL. HasValues is false if all values are NULL. If that is unknown, they
+	// are true.
 	HasNulls, HasValues bool
 }
 
-// NoStatistics rule out no row.
+// NoStatistics are the Statistics for unknown values. They rule out no row.
 var NoStatistics = Statistics{Least: -1, Most: 1, HasNulls: true, HasValues: true}
 
-// MayPass reports whether one of some rows may pass the condition, given their statistics for each of its tests.
+// MayPass reports whether any row in a set may pass the condition. The function statisticsFor returns the set's
+// statistics for one of the condition's tests.
 func (x *Condition) MayPass(statisticsFor func(test *Condition) Statistics) bool {
 	mayPass := func(operand *Condition) bool { return operand.MayPass(statisticsFor) }
 	switch x.GetOperator() {

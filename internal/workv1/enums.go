@@ -29,7 +29,8 @@ func (x StageInput) IsSource() bool {
 	return x == StageInput_STAGE_INPUT_UNSPECIFIED || x == StageInput_STAGE_INPUT_SOURCE
 }
 
-// Place returns the file or the partition by which bad records name a fragment. It is empty for inline records.
+// Place returns the name of a fragment's file or partition, as it appears in bad records. It is empty for inline
+// records.
 func (x *Fragment) Place() string {
 	if x.GetPartition() != nil {
 		return x.GetName()

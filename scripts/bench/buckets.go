@@ -28,7 +28,7 @@ const (
 	// bucketLatency is added to each request.
 	bucketLatency = 20 * time.Millisecond
 	smallObjects  = 10_000
-	// wideGroupRows is the size of a row group of 30 columns. 32 of them have 200 MB.
+	// wideGroupRows is the number of rows in a row group of 30 columns. 32 such groups take 200 MB.
 	wideGroupRows = 26_624
 
 	threeOfThirty = `SELECT max(c0) AS a, sum(c10 % 100) AS b, sum(c20 % 100) AS c FROM input WHERE c0 % 2 = 0`
@@ -91,7 +91,7 @@ func (b *bench) wideParquet() (string, error) {
 	})
 }
 
-// uploaded returns a generator that copies another one's folder into the server's bucket.
+// uploaded returns a generator that calls generate, and copies the resulting folder into the server's bucket.
 func uploaded(generate func(*bench) (string, error)) func(*bench) (string, error) {
 	return func(b *bench) (string, error) {
 		folder, err := generate(b)

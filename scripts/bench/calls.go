@@ -12,7 +12,8 @@ import (
 	"time"
 )
 
-// waitingModule has functions that only wait. One call returns the memory of its process and of Millrace's, in kB.
+// waitingModule has functions that only wait. One of the calls returns the memory use of its own process and of
+// the Millrace process, in kB.
 const waitingModule = `import os, time
 def memory(x):
     if x != "999":
@@ -38,7 +39,8 @@ func (b *bench) numberFile(n int) (string, error) {
 	})
 }
 
-// calls compares whole processes with the ideal time: that of all calls, divided by their concurrency.
+// calls compares the wall time of whole runs with the ideal time: the total time of all calls, divided by their
+// concurrency.
 func (b *bench) calls() error {
 	for _, c := range []struct {
 		function       string
@@ -86,7 +88,8 @@ async def waits(x):
         await asyncio.sleep(int(x))
 `
 
-// adjacent puts one slow record for each slot between 60,000 fast ones. The ideal time is that of one slow record.
+// adjacent puts adjacent slow records, one for each slot, among 60,000 fast records. The ideal time is the time of
+// one slow record.
 func (b *bench) adjacent() error {
 	module, input := filepath.Join(b.folder, "sleeping.py"), filepath.Join(b.folder, "adjacent.txt")
 	for _, c := range []struct {

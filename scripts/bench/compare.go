@@ -149,7 +149,7 @@ func (b *bench) agrees(run measured, ours string) error {
 	return sameAnswer(theirs, ours)
 }
 
-// sameAnswer compares two texts of CSV.
+// sameAnswer compares two CSV texts.
 func sameAnswer(theirs, ours string) error { return sameAnswerBy(theirs, ours, sameValue) }
 
 func sameAnswerBy(theirs, ours string, same func(a, b string) bool) error {

@@ -36,17 +36,19 @@ def computes(r):
     return {"sent": r["sent"]}
 `
 
-// trial is one stream of a slow function on four workers of four slots, from one partition to another.
+// trial is one run of a stream with a slow function. It uses four workers of four slots, and goes from one Kafka
+// partition to another.
 type trial struct {
 	name     string
-	function string   // of slowModule
-	flags    []string // of submit
+	function string   // a function in slowModule
+	flags    []string // for `millrace submit`
 	backlog  int      // messages that wait at the start
 	rate     int      // messages per second
 	// event happens after the stream has settled, when the measurement begins; it may be nil.
 	event  func(*trialRun) error
 	wanted string
-	// keptUp, if set, is the age of a result that has not waited. The trial is then measured from its start.
+	// keptUp, if set, is the latency of a result that didn't have to queue. The trial is then measured from its
+	// start.
 	keptUp time.Duration
 }
 
@@ -65,8 +67,8 @@ var trials = []trial{
 
 const (
 	trialTarget = 200 * time.Millisecond
-	// A trial is measured from trialSettles until trialEnds, which includes the end of its first leases. Before
-	// that, it clears the backlog from its start on one slot.
+	// A trial is measured from trialSettles until trialEnds, a period in which its first leases end. Before
+	// trialSettles, the stream clears the backlog that has built up while it had only one slot.
 	trialSettles, trialEnds = 18 * time.Second, 30 * time.Second
 )
 
@@ -180,7 +182,7 @@ func (r *trialRun) fillFleet() error {
 	return err
 }
 
-// signalExecutor returns an event that signals a worker with executors, other than the keeper's.
+// signalExecutor returns an event that sends a signal to a worker that runs executors but not the keeper.
 func signalExecutor(signal syscall.Signal) func(*trialRun) error {
 	return func(r *trialRun) error {
 		client, err := api.Dial(r.server)
@@ -206,7 +208,7 @@ func signalExecutor(signal syscall.Signal) func(*trialRun) error {
 	}
 }
 
-// arrival is the time at which a result was read, and the age of its message then.
+// arrival is the time at which a result was read, and the age of its input message at that time.
 type arrival struct {
 	at  time.Time
 	age time.Duration

@@ -68,7 +68,7 @@ func (c *cluster) kill(name string) error { return c.worker(name).Process.Kill()
 
 func (c *cluster) signal(name string, signal syscall.Signal) error {
 	supervisor := c.worker(name).Process
-	if signal != syscall.SIGSTOP && signal != syscall.SIGCONT { // only these two don't reach the child
+	if signal != syscall.SIGSTOP && signal != syscall.SIGCONT { // the supervisor passes all other signals on to its child
 		return supervisor.Signal(signal)
 	}
 	children, err := longtest.Children(supervisor.Pid)

@@ -116,7 +116,8 @@ func (b *bench) parquetFiles() (string, error) {
 	})
 }
 
-// orders generates 5 million rows of Parquet, with columns of the common types that have few, many and unique values.
+// orders generates 5 million rows of Parquet. The columns have the common types, and few, many or only unique
+// values.
 func (b *bench) orders() (string, error) {
 	const columns = `i AS id, (hash(i) % 100000)::INTEGER AS customer, 'shop-' || hash(i, 1) % 200 AS shop,
 		'user' || hash(i, 2) % 15000 || '@example.com' AS email, hash(i, 3) % 100000 / 100 AS amount,

@@ -21,7 +21,7 @@ var cheapFlows = []flow{
 	{name: "a count by 1,000 keys", latency: "1s", query: countPerWindow},
 }
 
-// keeper measures the CPU time of streams of plain SQL, which executors must not make slower.
+// keeper measures the CPU time of plain SQL streams. The support for executors must not slow these streams down.
 func (b *bench) keeper() error {
 	kafka, err := testservers.Kafka()
 	if err != nil {

@@ -10,7 +10,8 @@ import (
 
 const knownFiles = 100_000
 
-// known compares an incremental run that finds one new file with the time that find takes to look at all files.
+// known compares an incremental run that finds one new file with the time that the command `find` takes to visit
+// all files.
 func (b *bench) known() error {
 	folder, err := os.MkdirTemp(b.folder, "known")
 	if err != nil {

@@ -27,7 +27,7 @@ type sparkReport struct {
 	}
 }
 
-// onSpark runs tasks that already have their answers in one Spark session with two cores. Spark doesn't
+// onSpark runs tasks in one Spark session with two cores. The tasks must already have their answers. Spark doesn't
 // take turns with the other programs, because its JVM keeps compiling between queries.
 func onSpark(b *bench, tasks []task) error {
 	if exec.Command(b.spark, "-c", "import pyspark").Run() != nil {

@@ -41,7 +41,7 @@ type task struct {
 	answer    string            // the answer of the first program that ran the task; every later run must match it
 }
 
-// entrant is a program whose speed is compared. command returns the command that runs task t and writes
+// entrant is a program whose speed is compared. Its field command returns the command that runs task t and writes
 // any result files to the folder out.
 type entrant struct {
 	name    string

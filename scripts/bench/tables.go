@@ -22,7 +22,8 @@ var tableQueries = [][2]string{
 // DuckDB's extensions. Then it plans tables of many files.
 func (b *bench) tables() error {
 	rows, files := b.scaled(40_000_000), b.scaled(100_000)
-	folder := filepath.Join(b.folder, fmt.Sprintf("tables-%g", b.size)) // Iceberg's paths are absolute, so it can't be renamed
+	// The folder is filled in place. It can't be renamed, because Iceberg's paths are absolute.
+	folder := filepath.Join(b.folder, fmt.Sprintf("tables-%g", b.size))
 	if _, err := measure(exec.Command("python3", "-c", tablesScript, "make", folder, fmt.Sprint(rows), fmt.Sprint(files))); err != nil {
 		return err
 	}

@@ -29,12 +29,14 @@ type access struct {
 	direct  atomic.Pointer[store.Store] // nil while calls go through the coordinator
 	remote  *remote.Client
 	distant atomic.Bool // the coordinator is on another machine, or its store is a bucket
-	// indirect means that calls go through the coordinator, and not only until the first search for the store ends.
+	// indirect means that calls go through the coordinator because direct access is disabled or has failed. It is
+	// false while the first search for the store is still running.
 	indirect      atomic.Bool
-	toCoordinator linkwait.Link // on a host of run --ssh, that is the origin's
+	toCoordinator linkwait.Link // on a host of run --ssh, this is the link to the origin
 
-	// The agent's mutex guards these.
-	conn       Conn                   // for remote and the relay; the session has another, so that heartbeats never wait for data
+	// The agent's mutex guards the fields below.
+	// conn serves remote and the relay. The session has its own connection, so heartbeats never wait for data.
+	conn       Conn
 	opened     map[string]store.Store // by address
 	probe      string                 // the current coordinator's probe
 	stopSearch context.CancelFunc     // ends the retries of findStore
@@ -69,8 +71,8 @@ func (a *Agent) connectStore(coordinator string, distant bool, r *workpb.Attache
 	a.useProbe(r, r.GetStoreProbe())
 }
 
-// useProbe begins to look for a coordinator's probe, unless the worker has found it before. The probe is empty
-// until the coordinator has created it.
+// useProbe starts a search for a coordinator's probe, unless the worker has already found it. The name probe is
+// empty until the coordinator has created the object.
 func (a *Agent) useProbe(r *workpb.Attached, probe string) {
 	s := a.access
 	if s == nil || s.probe == probe && s.direct.Load() != nil {
@@ -189,11 +191,11 @@ func (s *access) current() store.Store {
 	return s.remote
 }
 
-// CrossesNetwork reports whether objects leave the machine. If the coordinator is on another machine, they do so
-// even in a folder that looks local, because that folder is shared.
+// CrossesNetwork reports whether objects leave the machine. That is always so if the coordinator is on another
+// machine: even a folder that looks local must then be shared.
 func (s *access) CrossesNetwork() bool { return s.distant.Load() || store.CrossesNetwork(s.current()) }
 
-// link returns the link that objects cross, if CrossesNetwork.
+// link returns the network link that objects travel over. It is meaningful only if CrossesNetwork is true.
 func (s *access) link() linkwait.Link {
 	if s.direct.Load() != nil {
 		return linkwait.Store
@@ -222,7 +224,7 @@ func (s *access) Read(ctx context.Context, name string, offset, length int64) (i
 	return linkwait.Reader(ctx, s.link(), object), nil
 }
 
-// List lists objects. It needs direct access.
+// List lists objects. Without direct access, it can list only the folder of a bookmark.
 func (s *access) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return s.current().List(ctx, prefix, after)
 }

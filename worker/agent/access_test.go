@@ -22,9 +22,9 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// seen is a store that counts what is made in it by one way.
+// seen is a store that counts the objects created through it.
 type seen struct {
-	reads bool // nobody may write to it
+	reads bool // the store is read-only
 	*witness
 	created atomic.Int32
 	closed  chan struct{}
@@ -45,11 +45,11 @@ func (s *seen) Close() error {
 	return nil
 }
 
-// large is a batch whose output is too large for its outcome.
+// large returns a batch whose output is too large to be sent in its outcome.
 func large(lease uint64) *workpb.SessionResponse { return work(lease, "seq", "100000") }
 
-// Outputs go where the coordinator's store is: by the worker itself when it finds the probe
-// there, and else through the coordinator. What is refused is deleted.
+// Outputs go to the coordinator's store. The worker writes them directly if it finds the probe in the store, and
+// otherwise through the coordinator. Refused outputs are deleted.
 func TestTheWayToTheStore(t *testing.T) {
 	here := t.TempDir()
 	if err := errors.Join(os.Mkdir(here+"/store", 0o700), os.WriteFile(here+"/store/probe", nil, 0o600)); err != nil {
@@ -94,7 +94,7 @@ func TestTheWayToTheStore(t *testing.T) {
 				hello = &workpb.SessionResponse{StoreProbe: "store/probe"}
 			}
 			b.says <- hello
-			for lease := uint64(1); ; lease++ { // once it has found the way
+			for lease := uint64(1); ; lease++ { // repeat until the worker has found out how to reach the store
 				b.says <- large(lease)
 				done := hear(t, b, outcome)
 				object := done.GetOutput().GetObject()
@@ -123,7 +123,7 @@ func TestTheWayToTheStore(t *testing.T) {
 	}
 }
 
-// A store that jobs can read as files is told of.
+// The worker warns if jobs can read the store as files.
 func TestAStoreInADataFolder(t *testing.T) {
 	here := t.TempDir()
 	if err := errors.Join(os.Mkdir(here+"/store", 0o700), os.WriteFile(here+"/store/probe", nil, 0o600)); err != nil {
@@ -148,7 +148,7 @@ func TestAStoreInADataFolder(t *testing.T) {
 		hello := answer()
 		hello.Attached.Store, hello.Attached.StoreProbe = here, "store/probe"
 		b.says <- hello
-		<-opened // which comes after the warning
+		<-opened // the store is opened after the warning is logged
 		h.stop()
 		if told := strings.Contains(log.String(), "is in a data folder"); told != want {
 			t.Errorf("jobs read %s, and the store is in %s: %s", folder, here, &log)

@@ -58,7 +58,7 @@ type Agent struct {
 
 	draining     context.Context // ends when a drain begins
 	noteDraining context.CancelFunc
-	signalled    context.Context // ends when Drain is called, which the coordinator's order doesn't do
+	signalled    context.Context // ends when Drain is called, but not when the coordinator orders a drain
 	noteSignal   context.CancelFunc
 
 	temp    *temp.Folder
@@ -77,15 +77,15 @@ type Agent struct {
 	lost     lost                 // why the last session ended
 	known    map[uint64]*knownJob // by number
 	running  map[session.Fence]*running
-	slots    chan *running // to the goroutines that run attempts
-	cleanups []*cleanup    // unfinished ones, of jobs that have ended or stopped
+	slots    chan *running // passes attempts to the goroutines that run them
+	cleanups []*cleanup    // the unfinished cleanups of jobs that have ended or stopped
 
 	totals   totals
 	usage    usage
 	busy     atomic.Int64 // slots that run an attempt
 	failures failureLog
 	private  privateStore
-	verified sync.Map // a list of verifiedContext for each job number, the latest first
+	verified sync.Map // for each job number, a list of verifiedContext, the latest first
 }
 
 // running is an attempt in progress.
@@ -139,22 +139,23 @@ func New(config Config) (*Agent, error) {
 	return a, nil
 }
 
-// Drain asks the worker to leave, after a signal. Waiting batches go back to the coordinator. Running batches
-// may go on for the given time; 0 means the default. They also go back if their programs fail.
+// Drain asks the worker to leave, in response to a signal. Waiting batches go back to the coordinator. Running
+// batches may continue for the given time; 0 means the default. If a running batch's program fails meanwhile, that
+// batch goes back too.
 func (a *Agent) Drain(within time.Duration) {
 	a.log.Info("worker drains")
 	a.post(func() { a.step(session.DrainAsked{Within: within}) })
 	a.noteSignal()
 }
 
-// Follow announces the leader of a term. The worker leaves an earlier leader, which may not know that
-// it was deposed.
+// Follow tells the worker that a term has a leader. The worker disconnects from an earlier leader, which may not
+// know that it was deposed.
 func (a *Agent) Follow(term uint64) {
 	a.post(func() { a.step(session.Led{Term: term}) })
 }
 
-// Run works until the worker has drained, the coordinator has refused it for good, or ctx ends. It
-// returns when everything it started has ended and its temporary files are gone.
+// Run works until the worker has drained, the coordinator has refused it permanently, or ctx ends. It returns when
+// everything it started has ended and its temporary files are gone.
 func (a *Agent) Run(parent context.Context) error {
 	if a.config.Supervisor != nil {
 		stop := make(chan struct{})
@@ -195,9 +196,9 @@ func (a *Agent) close() error {
 	return errors.Join(a.runner.Close(), a.engine.Close(), a.access.Close(), a.temp.Close())
 }
 
-// post runs do under the agent's mutex, and sends the messages that do has queued. Before Run, do is kept for
-// later, and once the agent closes, it is dropped. It runs on the caller's goroutine, so that a slot starts its
-// next lease without waking another goroutine.
+// post calls the function do under the agent's mutex, and then sends the messages that the function has queued.
+// Before Run, the call is deferred. After the agent has closed, it is dropped. The function runs on the caller's
+// goroutine, so that a slot starts its next lease without waking another goroutine.
 func (a *Agent) post(do func()) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -247,7 +248,7 @@ func (a *Agent) do(effect session.Effect) {
 	}
 }
 
-// ErrNoCoordinator is in the error of a worker that has never attached when its Config.IdleExit is over.
+// ErrNoCoordinator is wrapped in the error of a worker that has never attached within Config.IdleExit.
 var ErrNoCoordinator = errors.New("no coordinator accepted the worker")
 
 // explainLeaving logs why the worker leaves, or makes the reason Run's error.

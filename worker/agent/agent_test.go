@@ -25,18 +25,18 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// boss is the coordinator's end of sessions, led by a test.
+// boss is the coordinator's end of sessions, controlled by the test.
 type boss struct {
 	workpb.UnimplementedWorkerServiceServer
 	store    *witness
 	listener *bufconn.Listener
-	heard    chan *workpb.SessionRequest // of all sessions
+	heard    chan *workpb.SessionRequest // the messages from all sessions
 	says     chan *workpb.SessionResponse
-	ends     chan error  // ends the session at hand
-	asked    chan string // the addresses that the worker has dialled, for sessions and outputs alike
+	ends     chan error  // ends the current session
+	asked    chan string // the addresses that the worker has dialled, for both sessions and outputs
 }
 
-// witness is a store that tells what is deleted.
+// witness is a store that reports its deletions.
 type witness struct {
 	*store.Memory
 	deleted chan string
@@ -69,8 +69,8 @@ func (b *boss) dial(address string) (agent.Conn, error) {
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return b.listener.DialContext(ctx) }))
 }
 
-// Session passes messages between the worker and the test, each outcome by itself, and
-// answers heartbeats.
+// Session passes messages between the worker and the test, and answers heartbeats. It passes each outcome as a
+// separate message.
 func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
@@ -110,7 +110,7 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, wo
 	}
 }
 
-// hear waits for a message that has what the test wants.
+// hear waits for a message that want accepts.
 func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bool)) T {
 	t.Helper()
 	for {
@@ -176,7 +176,7 @@ func start(t *testing.T, change ...func(*agent.Config)) (*boss, *hand) {
 	return b, h
 }
 
-// work is a batch of inline records for a program.
+// work returns a grant for a batch that runs a program over inline records.
 func work(lease uint64, argv ...string) *workpb.SessionResponse {
 	var quoted []string
 	for _, arg := range argv {
@@ -227,8 +227,7 @@ func TestALeaseFromGrantToAcknowledgement(t *testing.T) {
 	}
 }
 
-// An outcome that nobody acknowledged is told again when the session is new, and what runs
-// goes on, whoever leads now.
+// An unacknowledged outcome is sent again in a new session, and running leases continue, even under a new leader.
 func TestAnotherCoordinatorIsToldAll(t *testing.T) {
 	b, h := start(t)
 	defer h.stop()
@@ -270,7 +269,7 @@ func TestAnotherCoordinatorIsToldAll(t *testing.T) {
 	}
 }
 
-// A leader that stands still can't say that it was deposed.
+// A frozen leader can't tell the worker that it was deposed.
 func TestAWorkerFollowsTheLatestTerm(t *testing.T) {
 	b, h := start(t)
 	defer h.stop()
@@ -284,8 +283,7 @@ func TestAWorkerFollowsTheLatestTerm(t *testing.T) {
 	}
 }
 
-// What the coordinator can't talk with ends with its reason; what it has no place for right
-// now asks again.
+// An incompatible worker exits with the coordinator's reason. After a temporary refusal, the worker tries again.
 func TestRefusals(t *testing.T) {
 	b, h := start(t)
 	hear(t, b, attach)
@@ -299,7 +297,7 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-// A lease that takes longer than its job allows ends, its program with it.
+// A lease that exceeds its job's timeout ends, and so does its program.
 func TestALeaseHasItsTime(t *testing.T) {
 	b, h := start(t)
 	defer h.stop()
@@ -324,7 +322,7 @@ func TestADrainedWorkerLeaves(t *testing.T) {
 	}
 }
 
-// The coordinator empties a worker and says how long that may take.
+// The coordinator drains a worker, and sets the grace period.
 func TestADrainWithATime(t *testing.T) {
 	b, h := start(t, func(c *agent.Config) { c.Slots = 1 })
 	hear(t, b, attach)
@@ -333,7 +331,7 @@ func TestADrainWithATime(t *testing.T) {
 	b.says <- work(2, "cat")
 	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
 	b.says <- &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(time.Millisecond)}
-	for _, lease := range []uint64{2, 1} { // what waits goes first
+	for _, lease := range []uint64{2, 1} { // the waiting lease is returned first
 		returned := hear(t, b, outcome)
 		if returned.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETURNED || returned.GetFence().GetLease() != lease || returned.GetRange().GetFrom() != int64(2*lease) {
 			t.Errorf("the outcome is %v", returned)
@@ -365,8 +363,8 @@ func TestAStoppedWorkerEndsAtOnce(t *testing.T) {
 	}
 }
 
-// A job may live again when it has ended: what is left of its first life is gone before
-// anything of the next one begins, and nothing of that goes with it.
+// A job may be retried after it has ended. The first run is cleaned up before any attempt of the retry begins, and
+// the cleanup removes nothing that belongs to the retry.
 func TestAJobLivesAgain(t *testing.T) {
 	b, h := start(t)
 	defer h.stop()
@@ -385,7 +383,7 @@ func TestAJobLivesAgain(t *testing.T) {
 		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: &workpb.Fence{Log: 9, Term: 1, Lease: want}}}}
 	}
 	next := work(5, "cat")
-	next.Jobs = nil // it was told
+	next.Jobs = nil // the worker already has the job's context
 	b.says <- next
 	if got := hear(t, b, outcome); got.GetFence().GetLease() != 5 || got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 		t.Errorf("the next lease ends as %v", got)

@@ -14,8 +14,9 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// Arrivals makes a worker's connections to its coordinators, and notes when their bytes arrive. On a full link,
-// a whole message may take longer than the worker waits for a silent coordinator. The zero value is ready.
+// Arrivals makes a worker's connections to its coordinators, and records when bytes arrive on them. On a saturated
+// link, a whole message may take longer than the worker's timeout for a silent coordinator. The zero value is
+// ready to use.
 type Arrivals struct{ any lastArrival }
 
 // lastArrival is the time at which data last arrived, or was acknowledged; nil before that.
@@ -35,7 +36,8 @@ type watchedClient struct {
 	any *lastArrival
 }
 
-// watchedCreds watch the bytes below TLS. A dialer could do that too, but would turn off gRPC's proxies.
+// watchedCreds are transport credentials that watch the bytes below TLS. A custom dialer could do that too, but it
+// would disable gRPC's proxy support.
 type watchedCreds struct {
 	credentials.TransportCredentials
 	client *watchedClient
@@ -45,8 +47,8 @@ func (c watchedCreds) ClientHandshake(ctx context.Context, authority string, raw
 	return c.TransportCredentials.ClientHandshake(ctx, authority, &watchedConn{Conn: raw, client: c.client})
 }
 
-// dataBytes is how much must cross a connection, in either direction, before a read counts as an arrival. gRPC
-// answers pings even in a coordinator that is stuck.
+// dataBytes is how many bytes must cross a connection, in either direction, before a read counts as an arrival.
+// Pings alone must not count, because gRPC answers them even if the coordinator is stuck.
 const dataBytes = 4 << 10
 
 type watchedConn struct {
@@ -71,7 +73,7 @@ func (c *watchedConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// tick tells the machine when bytes have last arrived, and that time has passed.
+// tick sends the machine the time at which bytes last arrived, and then a Ticked event.
 func (a *Agent) tick() {
 	at := func(last *lastArrival) session.Time {
 		return session.Time(cmp.Or(last.Load(), &a.started).Sub(a.started))

@@ -39,7 +39,7 @@ type Config struct {
 	Slots int
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
-	// Cores is the number of threads. The memory is divided into as many shares. Default: Slots.
+	// Cores is the number of threads. The memory is divided into one share per core. Default: Slots.
 	Cores int
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
@@ -98,7 +98,7 @@ type Config struct {
 	// SingleUser means that the worker serves one `millrace run`, in its process or on one of its hosts. The
 	// worker trusts all plans, and its jobs end when it exits, unless KeepsFiles says otherwise.
 	SingleUser bool
-	// Hosts is the number of hosts that run the batches which this worker plans, for `run --ssh`.
+	// Hosts is the number of hosts of `run --ssh`. They run the batches that this worker plans.
 	Hosts int
 	// KeepsFiles reports whether a SingleUser worker leaves its uncommitted output files to a later process.
 	// If it is nil, the worker removes them when it exits.

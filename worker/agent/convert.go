@@ -62,7 +62,7 @@ func (a *Agent) send(m session.Message) {
 	})
 }
 
-// heartbeat queues a heartbeat, in place of any unsent one.
+// heartbeat queues a heartbeat, which replaces any unsent heartbeat.
 func (a *Agent) heartbeat(e session.SendHeartbeat) {
 	beat := &workpb.Heartbeat{Sequence: e.Sequence, UsedCores: a.usage.cores, UsedMemoryBytes: a.usage.memory}
 	a.measureUsage()

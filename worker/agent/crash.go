@@ -12,17 +12,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A thread that DuckDB holds can't be stopped. It would keep its core and its memory, so a supervised
-// worker ends its process instead. The next process reports the attempt's outcome.
+// A thread that is stuck in DuckDB can't be stopped, and would keep its core and its memory. So a supervised
+// worker ends its whole process. The next process reports the attempt's outcome.
 
-// stopWithin is how long an attempt may go on after its context has ended.
+// stopWithin is how long an attempt may keep running after its context has ended.
 const stopWithin = 30 * time.Second
 
 // limitPlanning fails an attempt whose query DuckDB can't plan within the limits.
 func (a *Agent) limitPlanning(ctx context.Context, r *running) context.Context {
 	limits := duckdb.DefaultLimits
 	if a.config.Supervisor != nil {
-		limits.MemoryBytes = 0 // the memory may be another attempt's, and the supervisor limits it
+		limits.MemoryBytes = 0 // no limit here: other attempts may be using the memory, and the supervisor limits it
 	}
 	limits.Exceeded = func(err error) {
 		r.cancel(processor.Fatal("%v", err))
@@ -73,7 +73,8 @@ func (a *Agent) restart(ctx context.Context, r *running, reason string) {
 	a.config.Supervisor.Restart(reason, note)
 }
 
-// addCrash adds the supervisor and its last crash to an attach. A coordinator ignores a crash that it knows.
+// addCrash adds the supervisor and its last crash to an attach. A coordinator ignores a crash that it already
+// knows about.
 func (a *Agent) addCrash(attach *workpb.Attach) *workpb.Attach {
 	s := a.config.Supervisor
 	if s == nil {

@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// An attempt that goes on long after its time limit ends the process, and the next process reports it.
+// An attempt that keeps running long after its time limit ends the process, and the next process reports the
+// attempt.
 func TestStuckAttemptRestartsTheWorker(t *testing.T) {
 	const timeout = time.Hour
 	for runs, restarts := range map[time.Duration]bool{timeout / 2: false, timeout + stopWithin/2: false, timeout + 2*stopWithin: true} {

@@ -46,7 +46,7 @@ func TestAWorkerOfItsOwnUserServesEverything(t *testing.T) {
 	}
 }
 
-// A program that is not allowed is not started, whoever planned it.
+// A program that is not allowed is not started, no matter which worker planned the job.
 func TestProgramsThatAreNotAllowed(t *testing.T) {
 	b, h := start(t, func(c *agent.Config) { c.AllowCommands = command.Allowed{"cat"} })
 	defer h.stop()
@@ -63,8 +63,7 @@ func TestProgramsThatAreNotAllowed(t *testing.T) {
 	}
 }
 
-// Files outside of the roots are not read, whatever a lease says, and not
-// written.
+// Files outside the data roots are neither read nor written, whatever a lease says.
 func TestFilesOutsideOfTheRoots(t *testing.T) {
 	base := t.TempDir()
 	if err := os.Mkdir(base+"/root", 0o755); err != nil {
@@ -107,8 +106,8 @@ func TestFilesOutsideOfTheRoots(t *testing.T) {
 	}
 }
 
-// A worker that is singleUser takes its jobs with it, and leaves nothing of them in their sinks;
-// any other leaves the files of jobs that go on.
+// When a SingleUser worker exits, its jobs end, and it removes their uncommitted output files. Any other worker
+// leaves these files, because the jobs continue.
 func TestWhatLiesAsideGoesWithTheLastWorker(t *testing.T) {
 	for _, singleUser := range []bool{true, false} {
 		b, h := start(t, func(c *agent.Config) { c.SingleUser = singleUser })

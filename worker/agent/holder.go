@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// handOverBefore is how long before Config.Until the worker moves its outputs to the store. The drain at
-// that time would be too short for it.
+// handOverBefore is how long before Config.Until the worker moves its outputs to the store. The final drain would
+// be too short for the move.
 const handOverBefore = time.Minute
 
 func (a *Agent) newHolder() *holder.Holder {
@@ -19,7 +19,7 @@ func (a *Agent) newHolder() *holder.Holder {
 		Folder: a.temp.Path(), MaxBytes: a.config.TempBytes, Free: a.temp.Free,
 		Wanted: func() bool { return a.access != nil && a.access.indirect.Load() },
 		CheckReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
-			return a.access.remote.CheckReader(ctx, r) // only a worker with access has a port
+			return a.access.remote.CheckReader(ctx, r) // a.access is set, or the worker would have no port
 		},
 		Changed: func() { a.post(func() { a.step(session.Holding{Outputs: a.holder.Holds()}) }) },
 	})
@@ -40,8 +40,8 @@ func (a *Agent) handOverAtDrain() {
 	a.holder.Leave(a.ctx)
 }
 
-// receiveHolding carries out the coordinator's orders about held outputs. A disk may be slow, and must not block
-// the session.
+// receiveHolding carries out the coordinator's orders about held outputs. It works in the background, because a
+// slow disk must not block the session.
 func (a *Agent) receiveHolding(l *link, r *workpb.SessionResponse) {
 	if objects := r.GetDropHeld(); len(objects) > 0 {
 		a.workers.Go(func() { a.holder.Drop(objects...) })

@@ -27,9 +27,9 @@ func (a *Agent) learn(c *workpb.JobContext) {
 	k.contexts = append(k.contexts, c)
 }
 
-// complete adds the inputs that the coordinator has left out of a grant, and returns the grant's
-// context, or nil. It forgets superseded contexts, but keeps one for each retry of the job, because
-// each retry has its own files to remove.
+// complete adds the inputs that the coordinator has left out of a grant, and returns the grant's context, or nil.
+// It forgets superseded contexts, but keeps one context for each retry of the job, because each retry has its own
+// files to remove.
 func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 	if k == nil {
 		return nil
@@ -55,7 +55,7 @@ func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 //  3. The attempts of the retry begin. Otherwise the cleanup could remove their files.
 type cleanup struct {
 	job      uint64
-	contexts []*workpb.JobContext // name the output files to remove; nil keeps the files
+	contexts []*workpb.JobContext // they name the output files to remove; nil keeps the files
 	running  []*running           // the attempts that must return first
 	begun    bool
 	done     chan struct{} // closed when the cleanup has finished

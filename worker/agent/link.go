@@ -33,7 +33,7 @@ type link struct {
 
 	mu     sync.Mutex
 	unsent *workpb.SessionRequest
-	bytes  int64 // of the outcomes in unsent
+	bytes  int64 // the size of the outcomes in unsent
 }
 
 // maxResponse limits a message from the coordinator, in bytes. It is high because a large lease is sent
@@ -95,7 +95,7 @@ func (a *Agent) read(ctx context.Context, l *link, from workpb.WorkerService_Ses
 			return err
 		}
 		attached = cmp.Or(response.GetAttached(), attached)
-		a.config.Roots.HideStore(response.GetAttached().GetStore()) // before the first lease
+		a.config.Roots.HideStore(response.GetAttached().GetStore()) // hide the store before the first lease runs
 		probe := cmp.Or(response.GetStoreProbe(), response.GetAttached().GetStoreProbe())
 		if err := a.checkPrivate(ctx, attached, probe); err != nil {
 			return err
@@ -127,7 +127,8 @@ func (l *link) write(ctx context.Context, to workpb.WorkerService_SessionClient)
 	}
 }
 
-// pieceBytes limits a message. Each one renews the leases, so it must cross a slow link in a few seconds.
+// pieceBytes limits the size of a message. Each message renews the leases, so it must cross a slow link in a few
+// seconds.
 const pieceBytes = 32 << 10
 
 // send sends a request, in pieces if it is too large for one message.
@@ -238,10 +239,11 @@ type lost struct {
 	loggedAt time.Time
 }
 
-// repeatAfter is the least time between two log lines about the same problem.
+// repeatAfter is the minimum time between two log lines about the same problem.
 const repeatAfter = 30 * time.Second
 
-// maxLost limits the lines about lost sessions within repeatAfter. Their messages may differ only by a port.
+// maxLost limits the log lines about lost sessions within repeatAfter. The limit is needed because their messages
+// may differ only by a port number.
 const maxLost = 5
 
 // broken handles the end of a session, unless the worker has already replaced it.

@@ -11,7 +11,7 @@ import (
 // totals are sums over all attempts that have ended.
 type totals struct {
 	times         *prometheus.HistogramVec
-	done          prometheus.Observer // the most frequent series of times
+	done          prometheus.Observer // the most frequently used series of times
 	read, written prometheus.Counter
 }
 

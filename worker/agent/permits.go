@@ -8,7 +8,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// spareLife is how long a permit stays valid if no call waits for it. Saved permits would allow a burst.
+// spareLife is how long a permit stays valid if no call waits for it. Keeping permits for longer would allow a
+// burst.
 const spareLife = 50 * time.Millisecond
 
 // permits is the worker's side of one step's rate limit. Each call needs a permit from the leader, so no
@@ -16,7 +17,7 @@ const spareLife = 50 * time.Millisecond
 type permits struct {
 	waiting []chan struct{} // one for each call, the oldest first; closed when the call may start
 	spare   int
-	expires time.Time // of the spare permits
+	expires time.Time // when the spare permits expire
 }
 
 func (k *knownJob) permitsOf(step uint32) *permits {
@@ -26,8 +27,8 @@ func (k *knownJob) permitsOf(step uint32) *permits {
 	return k.permits[step]
 }
 
-// take closes a call's channel if a permit is spare, and otherwise queues the call. It reports whether
-// a request is needed.
+// take closes a call's channel if a spare permit is available, and otherwise queues the call. It reports whether
+// the caller must request more permits.
 func (p *permits) take(granted chan struct{}, now time.Time) (ask bool) {
 	if p.spare > 0 && now.Before(p.expires) {
 		p.spare--
@@ -51,7 +52,8 @@ func (p *permits) add(calls int, now time.Time) {
 func (a *Agent) permit(ctx context.Context, job uint64, step uint32) error {
 	granted := make(chan struct{})
 	a.post(func() {
-		if k := a.known[job]; k != nil && k.permitsOf(step).take(granted, time.Now()) { // an unknown job's leases are revoked
+		// If the job is unknown, its leases have been revoked, and ctx ends the wait.
+		if k := a.known[job]; k != nil && k.permitsOf(step).take(granted, time.Now()) {
 			a.askStepPermits(job, step)
 		}
 	})
@@ -84,8 +86,9 @@ func (a *Agent) askStepPermits(job uint64, step uint32) {
 	}
 }
 
-// receivePermits hands out the permits of a message, and asks for the missing ones. It asks again after an
-// attach or a grant, because a request is lost if its session ends or the job has no lease on this worker.
+// receivePermits hands out the permits in a message, and requests more for the calls that still wait. It also
+// repeats the request after an attach or a grant, because a request is lost if its session ends or the job has no
+// lease on this worker.
 func (a *Agent) receivePermits(r *workpb.SessionResponse) {
 	for _, p := range r.GetPermits() {
 		if k := a.known[p.GetJob()]; k != nil {

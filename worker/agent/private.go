@@ -18,8 +18,8 @@ const privateCheckWait = time.Second
 
 var errReadsPrivate = errors.New("this worker can read the coordinator's private store")
 
-// privateStore is the state of the check that the worker has no access to a private
-// store. The check finds mistakes in a cluster's setup; a hostile worker can lie.
+// privateStore is the state of the check that the worker can't access a private store. The check only finds
+// mistakes in a cluster's setup, because a hostile worker can lie.
 type privateStore struct {
 	probe    atomic.Value // the name that was checked last
 	readable atomic.Bool
@@ -43,7 +43,7 @@ func (a *Agent) checkPrivate(ctx context.Context, r *workpb.Attached, probe stri
 			a.post(a.disconnect)
 		}
 	}()
-	if before == nil { // a failover does not wait
+	if before == nil { // wait only for the first check, so that a failover isn't delayed
 		<-wait.Done()
 	}
 	if a.private.readable.Load() {

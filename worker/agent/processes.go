@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// staleAfter is the idle time after which a process gives its memory to any batch of another job.
+// staleAfter is the idle time after which a process is ended to free memory for a batch of another job.
 const staleAfter = 30 * time.Second
 
 // processPool keeps a worker's processes within its slots and GPUs. It gives a batch an idle process of
@@ -28,12 +28,12 @@ type processPool struct {
 	processes []*process // the least recently used first
 }
 
-// process is an instance of a step that runs one batch at a time, or whose batches share a process.
+// process is one instance of a step. It runs one batch at a time, unless the step's batches share a process.
 type process struct {
 	processor.Step
 	of      *pooledStep
-	lease   needs.Devices // the GPUs of its leases, which may be for other steps
-	batches int           // running ones
+	lease   needs.Devices // the GPUs of its leases, which other steps of those leases may use
+	batches int           // the number of running batches
 	used    time.Time
 	ending  bool
 }
@@ -53,7 +53,7 @@ type pooledStep struct {
 	job    *workpb.JobContext
 	cpus   int
 	share  needs.Share
-	slots  float64 // that a process keeps; the warm steps of a lease divide its slots
+	slots  float64 // the slots that one process occupies; the warm steps of a lease divide its slots
 	shared bool    // one instance serves concurrent batches
 	make   func(gpus []string) processor.Step
 }
@@ -73,7 +73,7 @@ func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeSte
 // Run runs a batch in a process of the step.
 func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
-	if s.cpus > 0 || !a.OnlyBatch { // a stage's only batch may have got all slots
+	if s.cpus > 0 || !a.OnlyBatch { // otherwise it is the stage's only batch, and keeps all its threads
 		own.Threads = min(max(s.cpus, 1), s.pool.slots)
 	}
 	for i := range a.LeasedGPUs.All() {
@@ -89,8 +89,9 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	return x.Run(ctx, &own, in, out)
 }
 
-// acquire finds a process for an attempt, or makes room for a new one. It waits while a GPU is full: the
-// coordinator leases the GPU again as soon as it has revoked a lease, whose process takes time to end.
+// acquire finds a process for an attempt, or makes room for a new process. It waits while a GPU is full. That
+// happens because the coordinator leases a GPU again as soon as it has revoked a lease, but the old lease's
+// process takes time to end.
 func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*process, error) {
 	p := s.pool
 	p.mu.Lock()
@@ -116,8 +117,8 @@ func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*proces
 	return nil, context.Cause(ctx)
 }
 
-// inTheWay returns an idle process that must end before the step starts a new one, or nil. It also
-// reports whether one of the lease's GPUs lacks room.
+// inTheWay returns an idle process that must end before the step starts a new process, or nil. It also reports
+// whether one of the lease's GPUs lacks room.
 func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
 	var used needs.Usage
 	slots := s.slots
@@ -153,7 +154,7 @@ func (s *pooledStep) worksWith(x *process, lease needs.Devices) bool {
 // spares reports whether an idle process probably belongs to a running lease.
 func (s *pooledStep) spares(x *process) bool { return x.of.job == s.job || x.of.streams() }
 
-// streams reports whether the step is a stream's, which holds its slot also while no records come.
+// streams reports whether the step belongs to a stream. A stream holds its slot even while no records arrive.
 func (s *pooledStep) streams() bool { return s.job.GetStage().GetCut().GetSerial() }
 
 // wait waits for a change, or for the end of ctx. The caller holds the mutex.
@@ -201,7 +202,8 @@ func (p *processPool) end(match func(*process) bool) {
 	p.changed.Broadcast()
 }
 
-// EndStale ends the long idle processes of other jobs, such as paused ones, before a job's batch starts.
+// EndStale ends the processes of other jobs, such as paused jobs, that have been idle for staleAfter. It is called
+// before a job's batch starts.
 func (p *processPool) EndStale(job uint64, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -19,7 +19,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// checkUser refuses the job of a user whom the worker doesn't serve.
+// checkUser refuses a job if the worker doesn't serve the job's user.
 func (a *Agent) checkUser(job *workpb.JobContext) error {
 	if users := a.config.OnlyFor; len(users) > 0 && !slices.Contains(users, job.GetUser()) {
 		return processor.Unable("this worker is only for %s, and the job belongs to %s (--only-for)", strings.Join(users, ", "), job.GetUser())
@@ -35,8 +35,9 @@ func (a *Agent) offered() command.Allowed {
 	return a.config.AllowCommands
 }
 
-// allowedFor returns the programs that a job may run. A worker with an owner may lack a sandbox, so it
-// also refuses other users' Python functions unless it allows them some program.
+// allowedFor returns the programs that a job may run. A worker with an owner may lack a sandbox. So unless
+// AllowCommands lists some program, it returns an error for other users, which also refuses their Python
+// functions.
 func (a *Agent) allowedFor(job *workpb.JobContext) (command.Allowed, error) {
 	switch c := &a.config; {
 	case c.Owner == "" || c.Owner == job.GetUser():
@@ -73,7 +74,8 @@ func (a *Agent) makePython(job *workpb.JobContext, step *workpb.Step) (processor
 	}), nil
 }
 
-// isAsync asks Python about a stage's function, with the permissions and the sandbox of its calls.
+// isAsync asks Python whether a stage's function is async. Python runs with the same permissions and sandbox as
+// for the function's calls.
 func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage) (bool, error) {
 	function, err := a.allowedPython(job, &workpb.PythonStep{Function: s.GetPython(), Options: s.GetPythonOptions()})
 	if err != nil {
@@ -91,7 +93,8 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 	return python.IsAsync(ctx, trial, function, a.box.For(job.GetUser(), nil), mayRunHere)
 }
 
-// allowedPython returns a function with its interpreter, if this worker has its environment or allows its interpreter.
+// allowedPython returns a function with its interpreter filled in. It fails unless this worker has the function's
+// environment, or allows its interpreter.
 func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonStep) (*workpb.PythonStep, error) {
 	allowed, err := a.allowedFor(job)
 	if err != nil {
@@ -109,8 +112,8 @@ func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonSte
 	return function, allowed.Check(python.Command(function), false, a.box)
 }
 
-// findPythons inspects the worker's Python environments. That runs them outside the sandbox, so jobs
-// must not be able to change them.
+// findPythons inspects the worker's Python environments. It runs their interpreters outside the sandbox, so jobs
+// must not be able to change the environments.
 func (a *Agent) findPythons() error {
 	a.pythons = map[string]python.Environment{}
 	for name, path := range a.config.PythonEnvs {

@@ -21,8 +21,8 @@ const (
 	relayPause = 200 * time.Millisecond
 )
 
-// acceptExecutor waits for the next executor of a stream that this worker keeps. It fails only when ctx ends.
-// A keeper without a lease gets no executors, because the stream may have moved.
+// acceptExecutor waits for the next executor of a stream whose keeper runs on this worker. It fails only when ctx
+// ends. A keeper without a lease gets no executors, because the stream may have moved.
 func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
 		if keeper := a.keeperOf(job); keeper == nil {
@@ -75,7 +75,7 @@ func (a *Agent) dialKeeper(ctx context.Context, job uint64) (io.ReadWriteCloser,
 	return nil, context.Cause(ctx)
 }
 
-// keeperOf returns the attempt that keeps a job's stream on this worker, or nil.
+// keeperOf returns the attempt that runs a job's keeper on this worker, or nil.
 func (a *Agent) keeperOf(job uint64) *running {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -91,8 +91,8 @@ func (a *Agent) keeperOf(job uint64) *running {
 	return nil
 }
 
-// callRelay waits until the coordinator connects a keeper with an executor. After a failure it pauses, and
-// returns nil. The call uses the store's connection, so it delays no heartbeat, and ends with a failover.
+// callRelay waits until the coordinator connects a keeper with an executor. After a failure it pauses, and returns
+// nil. The call uses the store's connection, so it doesn't delay heartbeats, and a failover ends it.
 func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser) {
 	a.mu.Lock()
 	coordinator := a.access.conn

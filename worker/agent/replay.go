@@ -29,8 +29,8 @@ import (
 )
 
 // Replay runs one batch as a worker with this config would, and passes the outcome and the output to take. It
-// only reads config.Store, and it returns the content of a sink's files as output. If letter is set, the
-// batch is that dead letter's record.
+// never writes to config.Store. If the job has a sink, the output is the content of the sink's files. If letter is
+// set, the batch consists of that dead letter's record.
 func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, letter *pb.DeadLetter, take func(*workpb.Outcome, []processor.Part) error) error {
 	config = config.withDefaults()
 	if err := config.Check(); err != nil {
@@ -46,7 +46,7 @@ func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, 
 	}
 	a := &Agent{config: config, log: config.Logger, temp: folder, store: &overlay{store.NewSpill(config.MemoryBytes/8, own), config.Store}}
 	a.makeRunner()
-	a.runner.Verify = a.verify // a worker's plan is about to run on the client's machine
+	a.runner.Verify = a.verify // the plan comes from a worker, and runs on the client's machine
 	err = a.replay(ctx, proto.CloneOf(batch), letter, take)
 	return errors.Join(err, a.runner.Close(), a.engine.Close(), a.store.Close(), folder.Close())
 }
@@ -95,8 +95,8 @@ func (b *overlay) Read(ctx context.Context, name string, offset, length int64) (
 	return object, err
 }
 
-// readLetter points a lease at a dead letter's record: in the original file if that is here and unchanged,
-// and otherwise in a file made from the letter.
+// readLetter points a lease at a dead letter's record. It uses the original file if that file is available and
+// unchanged, and otherwise a file made from the letter.
 func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch, lease.Attempt, lease.MaySkip = letter.GetBatch(), max(letter.GetAttempt(), 1), 0
 	i := slices.IndexFunc(lease.GetSplits(), func(s *workpb.Split) bool { return s.GetSource().Place() == letter.GetFile() })
@@ -143,8 +143,8 @@ func isUploaded(job *workpb.JobContext, f *workpb.Fragment) bool {
 	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() && u.GetPath() == source.Stored(f).GetPath() })
 }
 
-// headOf returns the CSV header for a file with only the letter's record. A record at the start of its
-// file includes the header.
+// headOf returns the CSV header for a file that has only the letter's record. It returns nil for a record at
+// offset 0, which already includes the header.
 func headOf(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, letter *pb.DeadLetter) []byte {
 	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
 		return nil

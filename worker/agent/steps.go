@@ -49,7 +49,7 @@ func (a *Agent) makeRunner() {
 	if !c.SingleUser || a.verifiesOwnPlans() { // the plans of `run` are the user's own
 		a.runner.Verify = a.verify
 	}
-	if c.Roots.Origin() == nil { // a host stops at its job's end, so its origin keeps the log
+	if c.Roots.Origin() == nil { // a host stops when its job ends, so the origin keeps the log instead
 		a.runner.Logs = joblog.New(c.Name, a.store, a.log)
 	}
 }
@@ -81,7 +81,7 @@ func (a *Agent) openSandbox() (err error) {
 	return err
 }
 
-// broadcastShare divides a worker's memory to give the limit for copies of broadcast tables.
+// broadcastShare limits the copies of broadcast tables to 1/broadcastShare of a worker's memory.
 const broadcastShare = 16
 
 func (a *Agent) sqlOptions() sql.Options {

@@ -24,8 +24,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// withTables is the step of a program or a function that has small tables beside its input. It reads
-// them before its first batch, and keeps them until it is closed.
+// withTables is the step of a program or a function that has small tables in addition to its input. It reads the
+// tables before its first batch, and keeps them until it is closed.
 type withTables struct {
 	processor.Step
 	agent   *Agent
@@ -176,8 +176,8 @@ func (w *withTables) zipFiles(ctx context.Context, a *processor.Attempt, t *work
 	return errors.Join(archive.AddFS(os.DirFS(folder)), archive.SetComment(strings.TrimPrefix(path, folder)), archive.Close())
 }
 
-// keptRecords is an output that keeps its records as an Arrow stream. Unlike the batches of DuckDB,
-// that memory can outlive the step.
+// keptRecords is an output that keeps its records as an Arrow stream. Unlike DuckDB's record batches, that memory
+// can outlive the step.
 type keptRecords struct {
 	bytes.Buffer
 	stream *ipc.Writer

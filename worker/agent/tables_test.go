@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// A table is what lay below the data roots when it was planned: not where a link leads that
-// took its place, though that is as old.
+// A table must be the file that was below the data roots at planning time. If a symbolic link has replaced the
+// file, the worker doesn't follow it, even if the target has the same modification time.
 func TestTablesOfOthers(t *testing.T) {
 	if !duckdb.Built {
 		t.Skip("SKIPPED: takes SQL")

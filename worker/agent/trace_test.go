@@ -6,7 +6,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// All batches of a small job have spans, and few of a large one.
+// In a small job, all batches have spans. In a large job, only a few do.
 func TestSpansAreFew(t *testing.T) {
 	traced := 0
 	for n := uint32(1); n <= 1_000_000; n++ {

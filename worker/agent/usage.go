@@ -16,11 +16,11 @@ type usage struct {
 
 	cpu       time.Duration // since the process started
 	at        time.Time
-	due       time.Time // of the next measurement
+	due       time.Time // when the next measurement is due
 	measuring bool
 }
 
-// After a measurement, the next one waits usagePause times as long, within limits. So a worker
+// The pause after a measurement is usagePause times as long as the measurement took, within limits. So a worker
 // with thousands of programs measures less often.
 const (
 	usagePause    = 200

@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// verify checks a lease's steps and files against the job's spec. They come from the
-// worker that planned the job, which this worker does not trust.
+// verify checks a lease's steps and files against the job's spec. They come from the worker that planned the job,
+// and this worker does not trust that worker.
 func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) error {
 	if err := a.checkUser(job); err != nil {
 		return err
@@ -33,9 +33,10 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	return nil
 }
 
-// verifiesOwnPlans reports whether the lone worker of `run` verifies its plans. It does in tests, so that each also
-// shows that a cluster would accept them; those that start the real program set the variable. A host of --ssh
-// can't, because the job's paths are relative to the user's folder.
+// verifiesOwnPlans reports whether the lone worker of `run` verifies its own plans. It does so in tests, so that
+// each test also shows that a cluster would accept the plans. Tests that start the real program set
+// MILLRACE_TEST_VERIFY. A host of --ssh can't verify plans, because the job's paths are relative to the user's
+// folder.
 func (a *Agent) verifiesOwnPlans() bool {
 	inTest := testing.Testing() || os.Getenv("MILLRACE_TEST_VERIFY") != ""
 	return inTest && a.config.Roots.Origin() == nil && !a.config.Console.printsCommands()
@@ -47,10 +48,12 @@ type verifiedContext struct {
 	scope  *source.Scope
 }
 
-// keptVerified is how many of a job's verified contexts are remembered. The stages of a pipeline take turns.
+// keptVerified is how many of a job's verified contexts are cached. A job needs several, because the stages of a
+// pipeline take turns.
 const keptVerified = 16
 
-// verifyContext checks a context unless it has done so lately. It returns the scope of the files that the stage scans.
+// verifyContext checks a context, unless it was checked recently. It returns the scope of the files that the stage
+// scans.
 func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*source.Scope, error) {
 	kept, _ := a.verified.Load(job.GetJob())
 	latest, _ := kept.([]verifiedContext)

@@ -84,7 +84,7 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 		},
 		func(j *workpb.JobContext, l *workpb.Lease) {
 			j.Stage.Scan, l.Splits[0].Source = &workpb.Scan{Table: &workpb.Table{Name: "t", Source: own}}, secret
-			j.Uploads = []*pb.Upload{{Path: "/in.csv"}} // of the input, and not of the table
+			j.Uploads = []*pb.Upload{{Path: "/in.csv"}} // an upload for the input, but none for the table
 		},
 		func(j *workpb.JobContext, l *workpb.Lease) {
 			j.Plan, l.Splits[0].Source = &workpb.Plan{Table: &workpb.Table{Name: "/etc", Source: &pb.Source{Files: []string{"/etc"}}}}, secret

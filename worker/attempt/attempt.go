@@ -49,8 +49,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Causes of a cancelled attempt, given to the context that it runs in. A *processor.Failure is a cause
-// too, and becomes the outcome.
+// The causes with which an attempt's context is cancelled. A *processor.Failure can be a cause too, and becomes
+// the outcome.
 var (
 	// ErrRevoked means that the coordinator took the lease back.
 	ErrRevoked = errors.New("the lease was revoked")
@@ -60,14 +60,14 @@ var (
 	ErrTimeout = errors.New("the batch ran too long")
 )
 
-// Planner makes a job's plan from its spec, its ID and its uploads, for a cluster with some slots.
+// Planner makes a job's plan from its spec, its ID and its uploads, for a cluster with the given number of slots.
 type Planner func(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error)
 
 // Config configures a Runner.
 type Config struct {
 	// Worker is the worker's name.
 	Worker string
-	// Slots is how many attempts of one slot run at once.
+	// Slots is how many single-slot attempts can run at once.
 	Slots int
 	// MemoryBytes is shared by the slots.
 	MemoryBytes int64
@@ -83,7 +83,7 @@ type Config struct {
 	Roots *roots.Roots
 	// Logs keeps the programs' messages. It may be nil.
 	Logs *joblog.Writer
-	// ProgramOutput receives the same messages at once. It may be nil.
+	// ProgramOutput receives the same messages immediately. It may be nil.
 	ProgramOutput func(*pb.LogEntry)
 	// Network has the addresses that a job's source and target may have; all when nil.
 	Network *network.Rules
@@ -147,7 +147,8 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 		}
 	}
 	for _, c := range retries {
-		// A job that never got past planning has usually failed on the same error.
+		// Ignore the error for a job that never got past planning. Such a job has usually failed with the same
+		// error.
 		if failed := target.Discard(context.Background(), r.Roots, r.Network, c); len(contexts) > 1 || c.GetStage() != nil {
 			err = errors.Join(err, failed)
 		}
@@ -216,8 +217,9 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	return outcome
 }
 
-// withoutFreeRerun makes a failed request use up the attempt of a batch that has no retries. The ledger would
-// take UNABLE to mean that its program has not started, and give it to another worker.
+// withoutFreeRerun changes the class UNABLE to UNAVAILABLE for a batch that has no retries, so that a failed
+// request uses up the batch's only attempt. The ledger would take UNABLE to mean that the batch's program has not
+// started, and would give the batch to another worker.
 func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
 	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
 	noRetries := retries != nil && *retries == 0
@@ -227,8 +229,8 @@ func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workp
 	return failed
 }
 
-// survivesRead reports whether an attempt's success counts although an object could not be read. A batch of
-// calls may have stopped before that object, and a stream keeps its table as it was.
+// survivesRead reports whether an attempt's success counts although an object could not be read. A batch of calls
+// may have stopped before that object, and a stream keeps the previous version of its table.
 func survivesRead(outcome *workpb.Outcome, job *workpb.JobContext) bool {
 	stop := outcome.GetStop()
 	return stop != nil && stop.GetFailure() == nil || job.GetStage().GetCut().GetSerial()
@@ -248,7 +250,8 @@ func (r *Runner) Proof(lease *workpb.Lease) *workpb.LeaseProof {
 	return &workpb.LeaseProof{Worker: r.Worker, Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange()}
 }
 
-// checkTemp returns an attempt's error, or the class RETURNED if the temporary folder caused it.
+// checkTemp returns an attempt's error. If a problem with the temporary folder has caused the error, it returns a
+// failure of the class RETURNED instead.
 func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error {
 	reason, fault := r.Temp.Recover(ctx, err, generation)
 	if reason != "" {
@@ -317,7 +320,7 @@ func finishPlan(plan *workpb.Plan) error {
 // maxPlan limits a plan, in bytes, so that it fits into a message of 64 MiB.
 const maxPlan = 60 << 20
 
-// checkPlan refuses a plan that can't be sent. It would break every session.
+// checkPlan refuses a plan that can't be sent. Such a plan would break every session.
 func checkPlan(plan *workpb.Plan) error {
 	encoded, err := proto.Marshal(plan)
 	if err != nil {
@@ -390,7 +393,8 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	return b.finish(ctx, cmp.Or(b.wider.failure(), err), out, name, links[len(links)-1].Headed)
 }
 
-// finish ends a batch whose steps have returned. All checks come first, because an output may be in place at once.
+// finish ends a batch whose steps have returned. It runs all checks before it finishes the output, because a
+// finished output may be visible at once.
 func (b *batch) finish(ctx context.Context, err error, out writer, name string, headed bool) error {
 	if err == nil {
 		err = cmp.Or(b.live.tooManySkipped(b.lease.GetMaySkip()), planner.CheckLaterTables(ctx, b.job.GetStage(), b.attempt.Position == 0, b.runner.Roots))
@@ -423,7 +427,7 @@ func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err 
 	return exchange.Spill(ctx, b.runner.Store, name, b.outcome.GetOutput())
 }
 
-// countOutput sets the outcome's counters. Headed means that the output's first line is a header.
+// countOutput sets the outcome's counters. The parameter headed means that the output's first line is a header.
 func (b *batch) countOutput(out writer, headed bool) {
 	outcome, live := b.outcome, b.live
 	records := b.tap.total()
@@ -464,7 +468,8 @@ func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, j
 	return to.Begin(ctx, r.Worker, path.Base(name), lease.GetSplits())
 }
 
-// Trial returns an attempt of one slot for a step that only the planner sees. Its first bad record fails it.
+// Trial returns a single-slot attempt with which the planner can try out a step. The first bad record fails the
+// attempt.
 func (r *Runner) Trial(job *workpb.JobContext) *processor.Attempt {
 	return &processor.Attempt{
 		JobID: job.GetJobId(), TimeZone: job.GetSpec().GetTimeZone(), Threads: 1, MemoryBytes: r.memory(job) / int64(r.Slots),
@@ -547,7 +552,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil
 	case cause != nil:
 		return pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, nil
-	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED: // it would be leased again forever
+	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED: // with this class, the batch would be leased again forever
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
 	case classified:
 		return failure.Class, failure.Detail
@@ -562,14 +567,14 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 	return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, &pb.Failure{Message: message, ExitStatus: -1}
 }
 
-// fullDisk returns the note that names the disk which an error has found full. DuckDB's errors have their
-// path only as text.
+// fullDisk returns a note that names the full disk that has caused an error. DuckDB's errors have the path only in
+// their text.
 func (r *Runner) fullDisk(err error, job *workpb.JobContext) *pb.Note {
 	if full, ok := errors.AsType[store.FullError](err); ok {
 		return note.StoreFull.New("reason", full.Reason)
 	}
 	kind := note.WorkerDiskFull
-	if r.Roots.Origin() != nil { // no flag or variable of `run` reaches a host
+	if r.Roots.Origin() != nil { // the flags and variables of `run` don't apply to a host
 		kind = note.HostDiskFull
 	}
 	if job.GetSpec().GetSink().GetFiles() != nil && !strings.Contains(err.Error(), r.Temp.Path()) {

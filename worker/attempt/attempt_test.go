@@ -33,7 +33,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// attemptFunc is a step that sees its attempt.
+// attemptFunc adapts a function that receives the attempt to a step.
 type attemptFunc func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error
 
 func (f attemptFunc) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
@@ -99,7 +99,7 @@ func function(name string) *workpb.Step {
 	return &workpb.Step{Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: name}}}
 }
 
-// job is a job over the lines a and b, with a stage of some steps.
+// job returns a job over the lines a and b, with one stage that has the given steps.
 func job(steps ...*workpb.Step) *workpb.JobContext {
 	c := &workpb.JobContext{
 		Job: 1, JobId: "job-1", Spec: &pb.JobSpec{Source: &pb.Source{Records: []string{"a", "b"}}},
@@ -137,7 +137,7 @@ func (b *bench) runIn(ctx context.Context, c *workpb.JobContext, change ...func(
 	return o
 }
 
-// reads has a lease read outputs in place of the source.
+// reads makes a lease read the given outputs instead of the source.
 func reads(kind pb.LeaseKind, inputs ...*workpb.Output) func(*workpb.Lease) {
 	return func(l *workpb.Lease) { l.Kind, l.Splits, l.Inputs = kind, nil, inputs }
 }
@@ -150,7 +150,7 @@ func (b *bench) done(o *workpb.Outcome) *workpb.Output {
 	return o.GetOutput()
 }
 
-// content is the text that outputs are.
+// content returns the text of the given outputs.
 func (b *bench) content(outputs ...*workpb.Output) string {
 	b.Helper()
 	r, err := exchange.Parts(b.Store, outputs)[0].Open(b.Context())
@@ -165,11 +165,11 @@ func (b *bench) content(outputs ...*workpb.Output) string {
 	return string(text)
 }
 
-// empty checks that attempts left nothing, in the store or among temporary files.
+// empty checks that attempts have left nothing in the store or the temporary folder.
 func (b *bench) empty() {
 	b.Helper()
 	entries, _ := os.ReadDir(b.Temp.Path())
-	if len(entries) != 1 { // its lock
+	if len(entries) != 1 { // only the folder's lock file remains
 		b.Errorf("left are the files %v", entries)
 	}
 	for object := range b.Store.List(b.Context(), "", "") {
@@ -200,7 +200,7 @@ func TestOutputsAreMergedInOrder(t *testing.T) {
 	}
 }
 
-// large is as much text as no outcome carries.
+// large is a text that is too large to be sent in an outcome.
 var large = strings.Repeat("0123456789abcde\n", 64<<10)
 
 func TestALaterStageReadsOutputs(t *testing.T) {
@@ -219,8 +219,8 @@ func TestALaterStageReadsOutputs(t *testing.T) {
 	}
 }
 
-// An attempt without one of its inputs fails and says which, though its program is
-// content with what came.
+// If one of an attempt's inputs is missing, the attempt fails and names that input, even though its program
+// succeeds with the rest.
 func TestAMissingInputFailsTheAttempt(t *testing.T) {
 	b := newBench(t)
 	b.steps["writes"] = attemptFunc(func(_ context.Context, _ *processor.Attempt, _ processor.Input, out processor.Output) error {
@@ -239,7 +239,7 @@ func TestAMissingInputFailsTheAttempt(t *testing.T) {
 	b.empty()
 }
 
-// commit is a job's context in a stage of the commit.
+// commit returns a job's context for one stage of the commit.
 func commit(c *workpb.JobContext, phase workpb.CommitPhase, output workpb.OutputKind) *workpb.JobContext {
 	c = proto.CloneOf(c)
 	c.Digest = phase.String()
@@ -263,7 +263,7 @@ func TestFilesAreCommitted(t *testing.T) {
 		t.Fatal(err)
 	}
 	first, second := b.done(b.run(c)), b.done(b.run(c))
-	b.done(b.run(c)) // it loses
+	b.done(b.run(c)) // this attempt loses, so its file isn't committed
 	packed := &workpb.Output{Kind: first.GetKind(), Count: 2, Data: append(first.GetData(), second.GetData()...)}
 	list := b.done(b.run(commit(c, workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES), reads(pb.LeaseKind_LEASE_KIND_PROCESS, packed)))
 	b.done(b.run(commit(c, workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED), reads(pb.LeaseKind_LEASE_KIND_PROCESS, list)))
@@ -304,12 +304,12 @@ func TestAPlanIsMade(t *testing.T) {
 	}
 }
 
-// Every way to fail has its class, and leaves nothing.
+// Each kind of failure gets its own class, and leaves no files or objects behind.
 func TestEveryFailureHasItsClass(t *testing.T) {
 	full := &os.PathError{Op: "write", Path: "/data/out/x", Err: syscall.ENOSPC}
 	for name, test := range map[string]struct {
-		err   error // of the step
-		cause error // of the context's end, before the step returns
+		err   error // the step's error
+		cause error // the cause with which the context ends, before the step returns
 		class pb.OutcomeClass
 		says  string
 	}{
@@ -352,7 +352,7 @@ func TestEveryFailureHasItsClass(t *testing.T) {
 	}
 }
 
-// Who removes the folder of temporary files fails no batch by it.
+// If someone removes the temporary folder, no batch fails: the batch is returned, and the next attempt succeeds.
 func TestTemporaryFilesAreRemoved(t *testing.T) {
 	b := newBench(t)
 	b.steps["spills"] = attemptFunc(func(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
@@ -449,8 +449,8 @@ func TestBadRecordsAreSkippedUpToTheLimit(t *testing.T) {
 	}
 }
 
-// A damaged input fails the job at once, whatever a step makes of the read error. Any other class
-// would cost retries, count against the worker, or set records aside.
+// A damaged input fails the job at once, however a step handles the read error. Any other class would cost
+// retries, count against the worker, or set records aside.
 func TestDamagedInputIsFatal(t *testing.T) {
 	b := newBench(t)
 	damaged := storetest.NewDamaged(b.Store)

@@ -62,7 +62,7 @@ func failedRun(lease *workpb.Lease, job *workpb.JobContext) bool {
 	return lease.GetFailure().GetFailedRun() && job.GetStage().GetRuns() != nil
 }
 
-// failedOnFile reports whether that item is a whole file.
+// failedOnFile reports whether a lease sets the item of a failed run aside, and that item is a whole file.
 func failedOnFile(lease *workpb.Lease, job *workpb.JobContext) bool {
 	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfItems() && job.GetStage().GetCut().GetWholeFiles()
 }
@@ -73,7 +73,7 @@ type recordFinder interface {
 	Each(ctx context.Context, splits []*workpb.Split, most int, f func(source.Record) error) error
 }
 
-// storedRecords is the recordFinder of a batch of earlier stages' records.
+// storedRecords is the recordFinder for a batch whose records come from earlier stages.
 type storedRecords struct{ processor.Read }
 
 // Halve returns the middle of the batch.
@@ -88,7 +88,7 @@ func middleOf(records int64) (cuts []int64) {
 	return []int64{records / 2}
 }
 
-// Each calls f for each record, which lies in no file.
+// Each calls f for each record. These records have no file.
 func (s storedRecords) Each(ctx context.Context, _ []*workpb.Split, most int, f func(source.Record) error) error {
 	return source.EachRow(ctx, s.Parts[0], most, func(record source.Record) error {
 		record.Offset = -1
@@ -155,7 +155,7 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	return err
 }
 
-// asLine returns the line of a stored record that has no other column, or else the record.
+// asLine returns the text of a stored record whose only column is "line". It returns any other record unchanged.
 func asLine(record []byte) []byte {
 	var columns map[string]any
 	err := json.Unmarshal(record, &columns)

@@ -23,7 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// letters are the records that an outcome says were set aside.
+// letters returns the dead letters of an outcome.
 func (b *bench) letters(o *workpb.Outcome) (list []*pb.DeadLetter) {
 	b.Helper()
 	frames := o.GetLetters()
@@ -52,7 +52,7 @@ func (b *bench) letters(o *workpb.Outcome) (list []*pb.DeadLetter) {
 	return list
 }
 
-// over has a job's batches read a file.
+// over makes a job's batches read a file.
 func (b *bench) over(c *workpb.JobContext, name, text string) func(*workpb.Lease) {
 	b.Helper()
 	path := filepath.Join(b.TempDir(), name)
@@ -84,7 +84,7 @@ func kind(k pb.LeaseKind, said *pb.Failure) func(*workpb.Lease) {
 	return func(l *workpb.Lease) { l.Kind, l.Failure, l.Failed, l.MaySkip = k, said, 4, 9 }
 }
 
-// part has a lease ask for a part of what it did, from one position to another.
+// part narrows a lease to the positions [from, to).
 func part(from, to int64) func(*workpb.Lease) {
 	return func(l *workpb.Lease) {
 		at := l.Range.From - l.Splits[0].From
@@ -93,8 +93,8 @@ func part(from, to int64) func(*workpb.Lease) {
 	}
 }
 
-// A command that fails over one line of many is led to that line as the ledger does it,
-// and the line is set aside.
+// A command fails on one line of many. The test halves the batch as the ledger would, until it finds that line,
+// which is then set aside.
 func TestARecordThatBreaksACommandIsFound(t *testing.T) {
 	for _, name := range []string{"a.txt", "a.txt.gz"} {
 		b, text := newBench(t), ""
@@ -136,7 +136,7 @@ func TestARecordThatBreaksACommandIsFound(t *testing.T) {
 	}
 }
 
-// A batch without a record can't be mended by leaving records out.
+// A failed batch without records can't be fixed by setting records aside.
 func TestNothingToSetAsideIsAFailure(t *testing.T) {
 	b := newBench(t)
 	c := job(program("false"))
@@ -147,7 +147,7 @@ func TestNothingToSetAsideIsAFailure(t *testing.T) {
 	b.empty()
 }
 
-// Where each file makes one that is named after it, it is left out as a whole.
+// If each input file has its own output file, a failed input file is set aside as a whole.
 func TestFilesWithOutputsOfTheirOwnAreLeftOutWhole(t *testing.T) {
 	b := newBench(t)
 	c := job(program("false"))
@@ -162,8 +162,8 @@ func TestFilesWithOutputsOfTheirOwnAreLeftOutWhole(t *testing.T) {
 	}
 }
 
-// What steps leave out is kept whole, as far as it isn't too long; in an object where it
-// is much. Nothing stays of an attempt that fails.
+// Records that steps skip become dead letters, and are truncated only if they are too long. A large set of dead
+// letters goes into an object. A failed attempt leaves no dead letters.
 func TestSkippedRecordsAreDeadLetters(t *testing.T) {
 	b := newBench(t)
 	sizes := []int{3, 300, maxLetter + 5}

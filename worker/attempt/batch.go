@@ -40,7 +40,7 @@ type batch struct {
 	tempErr  error
 }
 
-// describe sets the steps' view of the attempt.
+// describe fills in the processor.Attempt that the steps see.
 func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 	r, lease, job, live := b.runner, b.lease, b.job, b.live
 	cut := job.GetStage().GetCut()
@@ -82,7 +82,7 @@ func (b *batch) skip(bad *processor.BadRecord) error {
 	if b.wider.take(bad) {
 		return nil // the rest of the batch may need still wider types
 	}
-	atOnce := b.job.GetStage().GetCut().GetSerial() // a stream's results are visible at once, too
+	atOnce := b.job.GetStage().GetCut().GetSerial() // a stream fails at once, because its results are visible at once
 	b.live.keepFirstCall(bad)
 	if err := b.live.skip(format.ReportOf(bad), b.lease, atOnce); err != nil {
 		return err
@@ -104,7 +104,7 @@ func (b *batch) log(text []byte) {
 	}
 }
 
-// tempDir makes the temporary folder on first use, because that takes longer than a small batch.
+// tempDir creates the temporary folder on first use, because creating it takes longer than a small batch.
 func (b *batch) tempDir() (string, error) {
 	b.tempOnce.Do(func() { b.tempPath, b.tempErr = os.MkdirTemp(b.runner.Temp.Path(), "temp-") })
 	return b.tempPath, b.tempErr
@@ -116,7 +116,8 @@ func (b *batch) removeTempDir() {
 	}
 }
 
-// noteOfSource takes a reader's note. Notes arrive with the outcome, so one that explains a wait goes to the log.
+// noteOfSource records a note from the source's reader. Notes reach the user only with the outcome, so a note that
+// explains a wait goes to the log instead.
 func (b *batch) noteOfSource(n *pb.Note) {
 	if note.WaitingForTransactions.Is(n) {
 		b.log([]byte(n.GetText() + "\n"))

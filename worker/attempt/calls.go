@@ -17,9 +17,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// calling runs a batch of a stage of calls. Such a batch may stop before any record, while its input is
-// read ahead. So only the calling step counts records, and the reader's bad records wait until it is
-// known whether they belong to the batch.
+// calling runs a batch of a stage that makes calls. Such a batch may stop before any of its records, although the
+// reader has read further ahead. So only the calling step counts records. The reader's bad records are held back
+// until it is known whether they belong to the batch.
 type calling struct {
 	*batch
 	source *source.Reader
@@ -75,7 +75,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if report.Loading > 0 {
 		c.outcome.Loading = durationpb.New(report.Loading)
 	}
-	if !report.Began.IsZero() && rules.For > 0 { // the coordinator sizes batches by it
+	if !report.Began.IsZero() && rules.For > 0 { // the coordinator sizes batches by this timing
 		c.outcome.Seeking = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
 	}
 	if c.repeated = report.Repeated; report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
@@ -102,7 +102,7 @@ func (c *calling) find(ctx context.Context, mark processor.Mark) (source.Located
 	return source.Located{From: mark.Index, To: mark.Index + 1}, nil
 }
 
-// release gives up the positions after a record, and reports whether there are any.
+// release gives up the positions after a record, and reports whether there are any such positions.
 func (c *calling) release(ctx context.Context, last processor.Mark) bool {
 	at, err := c.find(ctx, last)
 	from := c.lease.GetRange().GetFrom() + at.To
@@ -150,7 +150,7 @@ func (s adapted) Run(ctx context.Context, a *processor.Attempt, in processor.Inp
 	return s.Step.Run(ctx, &own, in, out)
 }
 
-// hold keeps a record that could not be read.
+// hold holds back a record that could not be read, until settle counts it.
 func (c *calling) hold(bad *processor.BadRecord) error {
 	own := *bad
 	own.Record = slices.Clone(bad.Record)
@@ -191,7 +191,8 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 	return nil
 }
 
-// forgetFrom drops the unreadable records from a mark on. Later are the splits after the mark's.
+// forgetFrom drops the unreadable records at or after a mark. The parameter later lists the splits after the
+// mark's split.
 func (c *calling) forgetFrom(mark processor.Mark, later []*workpb.Split) {
 	files := map[string]bool{}
 	for _, s := range later {

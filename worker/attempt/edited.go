@@ -30,7 +30,7 @@ func (r *Runner) withEdits(ctx context.Context, lease *workpb.Lease, job *workpb
 		case err != nil, f.GetSection() != nil, proto.Equal(now, f):
 			return nil
 		case counted, plan.GetFormat() == pb.Format_FORMAT_FILES:
-		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil, whole && failedOnFile(lease, job): // it reports no positions
+		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil, whole && failedOnFile(lease, job): // such a lease reports no positions
 			f.Extent, s.To = max(now.GetSizeBytes(), 1), max(now.GetSizeBytes(), 1)
 		default:
 			return nil

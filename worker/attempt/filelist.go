@@ -28,8 +28,8 @@ func (r *Runner) storeFiles(ctx context.Context, lease *workpb.Lease, job *workp
 	return err
 }
 
-// onlyListed leaves out the files that were added since a list was made. If no listed file has
-// changed, the result has the list's hash. The coordinator checks that.
+// onlyListed drops the files that were added after a list was made. If no listed file has changed, the result has
+// the same hash as the list. The coordinator checks that.
 func (r *Runner) onlyListed(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) (kept []*workpb.Fragment, _ error) {
 	for listed, err := range r.lists.From(ctx, list, 0) {
 		if err != nil {
@@ -46,7 +46,7 @@ func (r *Runner) onlyListed(ctx context.Context, list *workpb.FileList, found []
 	return kept, nil
 }
 
-// complete returns a lease and its context with the fields that are in the store.
+// complete returns a lease and its context, after loading their overflowed fields from the store.
 func (r *Runner) complete(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, *workpb.JobContext, error) {
 	job, err := r.stored.Context(ctx, job)
 	if err == nil {

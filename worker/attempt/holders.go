@@ -31,8 +31,8 @@ func (r *Runner) outputs(ctx context.Context) store.Store {
 	return r.Store
 }
 
-// reportHolders adds the holder of its output to an outcome, or the holders that the attempt has missed. It returns
-// the attempt's error. The damage may be nil.
+// reportHolders adds to an outcome either the holder of its output, or the holders that the attempt couldn't
+// reach. It returns the attempt's error. The damage may be nil.
 func reportHolders(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
 	held, ok := ctx.Value(outputsKey{}).(*holder.Outputs)
 	if !ok {
@@ -51,8 +51,9 @@ func reportHolders(ctx context.Context, outcome *workpb.Outcome, damage *store.D
 	return err
 }
 
-// makeRoom empties the holder after an attempt has found the worker's disk full. An attempt of a job with holders is
-// then returned, because it is SQL, and may fit now.
+// makeRoom moves the held outputs to the store after an attempt has found the worker's disk full. If the attempt's
+// job uses holders, its batch is then returned to the coordinator. The batch is SQL, so it is safe to repeat, and
+// it may fit now.
 func (r *Runner) makeRoom(ctx context.Context, failed *workpb.Outcome) {
 	if isOwnDisk := note.WorkerDiskFull.Caused(failed.Failure) || note.HostDiskFull.Caused(failed.Failure); r.Holder == nil || !isOwnDisk {
 		return

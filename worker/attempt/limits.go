@@ -16,8 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// WithLimits makes a program or a function wait for its rate. It also stops the step at its timeout, unless its
-// lease, its stream or the step itself does that. Cores is the concurrency of a step that sets none.
+// WithLimits makes a program or a function obey its rate limit. It also stops the step at its timeout, unless the
+// lease, the stream or the step itself enforces that timeout. The parameter cores is the default concurrency.
 func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContext, cores int) processor.Step {
 	number := planned.GetJobStage()
 	if number == 0 {
@@ -46,13 +46,14 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 	return counted{made, make(chan struct{}, cmp.Or(int(own.GetConcurrency()), cores))}
 }
 
-// isOneRun reports whether each batch of a stage is one run of its programs, so that its timeout is a failed run.
+// isOneRun reports whether each batch of a stage is one run of its programs. A timeout of the batch then counts as
+// a failed run.
 func isOneRun(stage *workpb.StagePlan) bool {
 	return stage.GetRuns().GetOfItems() || stage.GetRuns() != nil && stage.GetCalls() == nil
 }
 
-// counted is a step that only some batches may be in at once. Batches enter their steps in one order, so they can't
-// wait for each other in a circle.
+// counted is a step that limits how many batches run it at once. All batches enter their steps in the same order,
+// so they can't deadlock.
 type counted struct {
 	processor.Step
 	inside chan struct{}
@@ -95,8 +96,8 @@ func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	return late.TimedOut(s.limit)
 }
 
-// withOwnRules returns links in which each program and function has its own timeout and retries. The attempt has
-// those of the first step that makes calls.
+// withOwnRules returns links in which each program and function has its own timeout and retries. The attempt
+// itself has the timeout and retries of the first step that makes calls.
 func (c *calling) withOwnRules(links []chain.Link, all jobspec.StepLimits) []chain.Link {
 	stage := c.job.GetStage()
 	first := all.OfCalls(stage)

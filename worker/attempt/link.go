@@ -15,7 +15,7 @@ var links = map[linkwait.Link]workpb.Link{
 	linkwait.Worker:      workpb.Link_LINK_WORKER,
 }
 
-// linkWait returns how long links have held up the attempt so far; nil if they haven't.
+// linkWait returns how long the attempt has waited for network links so far, or nil if it hasn't waited.
 func (l *Live) linkWait() *workpb.LinkWait {
 	waited, link := l.link.Waited()
 	if waited == 0 {

@@ -46,9 +46,9 @@ type Live struct {
 	bad    []*pb.BadRecord
 	nbad   int64
 	call   *pb.PythonCall // the failed call of bad[0]; nil if it had none
-	trace  string         // of that call
+	trace  string         // the stack trace of that call
 
-	excused   int64 // of nbad: see Lease.may_skip_runs
+	excused   int64 // the part of nbad that Lease.may_skip_runs allows
 	allowsBad bool  // the job has --max-bad, though other batches may have used it up
 
 	streamAt time.Time // when stream was set
@@ -76,8 +76,8 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 // ReleasedFrom returns the position from which the attempt has given up its range, or 0.
 func (l *Live) ReleasedFrom() int64 { return l.releasedFrom.Load() }
 
-// Ended releases the positions after an attempt's stop. Other leases may have them before a failover, and
-// the next leader would otherwise drop those.
+// Ended releases the positions after an attempt's stop. The coordinator may grant these positions to other leases
+// before a failover, and the next leader would otherwise drop those leases.
 func (l *Live) Ended(o *workpb.Outcome) {
 	if stop := o.GetStop(); stop != nil {
 		l.releasedFrom.Store(max(stop.GetAt(), stop.GetFailedTo()))
@@ -131,7 +131,8 @@ func (l *Live) setStream(status *pb.StreamStatus) {
 	}
 }
 
-// keeperStuck is the age of a stream's status at which its keeper counts as blocked, as by a sink that hangs.
+// keeperStuck is the age of a stream's status at which its keeper counts as blocked, for example by a sink that
+// hangs.
 const keeperStuck = 5 * time.Second
 
 // streamStatus returns the keeper's last status, or nil. The time for which the keeper is blocked adds to the lag.

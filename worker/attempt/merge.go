@@ -11,7 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// merge makes one output of a lease's inputs: by their keys if they have some, or else with the stage's combiner.
+// merge combines a lease's inputs into one output. It merges them by key if they have keys, and otherwise with the
+// stage's combiner.
 func (r *Runner) merge(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) (err error) {
 	if job.GetStage().GetOutput() != workpb.OutputKind_OUTPUT_KIND_KEYED {
 		return r.process(ctx, lease, job, files, live, outcome)

@@ -52,7 +52,7 @@ func (r *Runner) ownRecords(ctx context.Context, lease *workpb.Lease) processor.
 	return exchange.Slice(r.outputs(ctx), lease.GetInputs(), lease.GetRange().GetFrom()-first, lease.GetRange().GetTo()-first)
 }
 
-// onlyBatch reports whether a lease is certain to be its stage's only batch.
+// onlyBatch reports whether a lease is known to be its stage's only batch.
 func onlyBatch(lease *workpb.Lease, stage *workpb.StagePlan) bool {
 	switch {
 	case lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE, stage.GetCut().GetSerial():

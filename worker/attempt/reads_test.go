@@ -17,7 +17,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// keyedOutput runs a stage that writes one record for each partition number, with the value 10 times that.
+// keyedOutput runs a stage that writes one record for each partition number. The record's value is 10 times that
+// number.
 func (b *bench) keyedOutput(name string, partitions ...uint32) *workpb.Output {
 	b.steps[name] = attemptFunc(func(_ context.Context, _ *processor.Attempt, _ processor.Input, out processor.Output) error {
 		number := arrow.PrimitiveTypes.Uint32

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// maxShare is the highest share of a batch that still runs.
+	// maxShare is the highest share that is reported for a batch that is still running.
 	maxShare = 0.99
 	// readAhead is how many bytes a step may have read but not processed, unless it counts calls.
 	readAhead = 1 << 20
@@ -20,7 +20,7 @@ const (
 
 // gauge estimates the finished share of a batch.
 type gauge struct {
-	rows, plain, packed int64         // the input: its records if they are known, and its bytes
+	rows, plain, packed int64         // the size of the input: its records if known, and its uncompressed and compressed bytes
 	unpacked            atomic.Int64  // the part of packed that has been read
 	ahead               int64         // see readAhead
 	written             *atomic.Int64 // the results of a query over the whole input; otherwise nil
@@ -30,8 +30,8 @@ type gauge struct {
 	highest float64
 }
 
-// addGauge measures a batch whose progress the coordinator can't tell from the bytes that it has read: the only
-// batch of a stage, or one with whole compressed files. It returns the context for the steps.
+// addGauge adds a gauge to a batch whose progress the coordinator can't infer from the bytes read: a stage's only
+// batch, or a batch of whole compressed files. It returns the context for the steps.
 func (b *batch) addGauge(ctx context.Context, in processor.Input) context.Context {
 	isPacked := func(p processor.Part) bool { return p.Compressed && p.Whole && b.job.GetStage().GetCalls() == nil }
 	if !b.attempt.OnlyBatch && !slices.ContainsFunc(in.Parts, isPacked) {
@@ -63,7 +63,8 @@ func (g *gauge) track(measure func() float64) {
 	g.measure = measure
 }
 
-// share returns the estimate, given the input that has been read. It never falls. A nil gauge returns 0.
+// share returns the estimate, given the input that has been read. The estimate never decreases. A nil gauge
+// returns 0.
 func (g *gauge) share(records, bytes int64) float32 {
 	if g == nil {
 		return 0

@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// stages keeps the steps of stages between batches, since some are expensive to make.
+// stages caches the steps of stages between batches, since some steps are expensive to make.
 type stages struct {
 	mu   sync.Mutex
 	open map[stageKey]*stage
@@ -44,8 +44,9 @@ type stage struct {
 // isSpare reports whether the stage may close before it is done.
 func (s *stage) isSpare() bool { return s.users == 0 && !s.warm }
 
-// stage finds or makes the steps that a lease runs. The caller releases the result. A stage of a graph closes
-// the job's other stages, because a graph may have many, and each may hold tables and indexes.
+// stage finds or makes the steps that a lease runs. The caller must release the result. If the plan is a graph, it
+// also closes the job's other idle stages, because a graph may have many stages, and each may hold tables and
+// indexes.
 func (r *Runner) stage(lease *workpb.Lease, job *workpb.JobContext) (*stage, error) {
 	number := lease.GetRange().GetStage()
 	found, err := r.acquire(job, lease.GetKind(), number)

@@ -21,11 +21,11 @@ type writer interface {
 	Abandon()
 }
 
-// earlyWriter is a writer that its step may finish.
+// earlyWriter is a writer that its step may finish before the step returns.
 type earlyWriter struct {
 	writer
 	drop     func(*workpb.Output)
-	finished *workpb.Output // by the step
+	finished *workpb.Output // the output, if the step has finished it
 }
 
 func (w *earlyWriter) finish() (err error) {
@@ -77,8 +77,8 @@ func (t *tap) total() int64 {
 	return t.records.Load()
 }
 
-// insert returns links whose records the tap counts, and the output for the last link. Records are
-// counted before they are encoded.
+// insert adds the tap to a chain of links, so that it counts the records before they are encoded. It returns the
+// new links, and the output for the last link.
 func (t *tap) insert(links []chain.Link) ([]chain.Link, processor.Output) {
 	last := len(links) - 1
 	if !links[last].Encodes {
@@ -96,7 +96,7 @@ func (t *tap) insert(links []chain.Link) ([]chain.Link, processor.Output) {
 // loneEncoder is an encoder that is its stage's only step.
 type loneEncoder tapped
 
-// Run counts the input's rows, because the lines of a format such as Parquet are no records.
+// Run counts the input's rows, because the lines of a format such as Parquet are not records.
 func (s loneEncoder) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if in.Format != pb.Format_FORMAT_ARROW {
 		return tapped(s).Run(ctx, a, in, out)
@@ -121,7 +121,7 @@ func (t *tap) counted(records processor.Records) processor.Records {
 	}
 }
 
-// tapped is a step that writes to the next through a tap.
+// tapped is a step that writes to the next step through a tap.
 type tapped struct {
 	processor.Step
 	tap *tap

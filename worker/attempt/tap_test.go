@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// nowhere is an output that forgets.
+// nowhere is an output that discards everything.
 type nowhere struct{ processor.Output }
 
 func (nowhere) Write(p []byte) (int, error) { return len(p), nil }

@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Whatever programs and file names hold, it can be encoded, or the session would
-// break over it for ever.
+// An outcome must be encodable, whatever bytes programs and file names contain. Otherwise it would break every
+// session.
 func TestWhatIsToldCanBeSent(t *testing.T) {
 	odd := strings.Repeat("x\xff", 40<<10)
 	var live Live

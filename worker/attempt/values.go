@@ -18,7 +18,7 @@ import (
 // jobValues keeps the new values of an incremental job between its batches.
 type jobValues struct {
 	mu     sync.Mutex
-	digest string // of the context for which they were read
+	digest string // the digest of the context for which the values were read
 	all    *bookmarkpb.NewValues
 }
 
@@ -45,7 +45,7 @@ func (r *Runner) valuesOf(ctx context.Context, lease *workpb.Lease, job *workpb.
 	return values.Decode(kept.all, at.GetFrom(), at.GetTo())
 }
 
-// valueRecords is the recordFinder of such a lease.
+// valueRecords is the recordFinder of a lease whose records the planner has selected by value.
 type valueRecords []processor.Value
 
 // Halve returns the middle of the batch.

@@ -7,7 +7,8 @@ import "os"
 const (
 	maxBallast   = 64 << 20
 	ballastShare = 16
-	// It has many pieces, because the runtime clears all of an allocation that overlaps freed memory.
+	// The ballast has many pieces, because the runtime zeroes a whole allocation if any part of it overlaps freed
+	// memory.
 	ballastPieces = 64
 )
 

@@ -31,15 +31,15 @@ type Config struct {
 	// Gossip is the HOST:PORT to bind for gossip. A coordinator also probes it when the worker's
 	// session breaks.
 	//
-	// The default port is 7403, or else a free one. The default host is the local address that
-	// reaches Join. With Advertise, it is that address if it belongs to this machine, and otherwise
-	// all interfaces.
+	// The default port is 7403, or else a free port. The default host is the local address that
+	// reaches Join. If Advertise is set, the default host is the advertised address, or all interfaces
+	// if that address doesn't belong to this machine.
 	Gossip string
 	// Advertise is the address that other members use, as HOST or HOST:PORT. Default: the local
 	// address that reaches Join.
 	Advertise string
-	// ExchangePort is the port at which other workers fetch outputs, or holder.NoPort. Default: any free one.
-	// Its host is that of Gossip, or TunnelHost.
+	// ExchangePort is the port at which other workers fetch outputs, or holder.NoPort. Default: any free port. It
+	// is bound on the host of Gossip, or on TunnelHost.
 	ExchangePort string
 	// GossipKeyFile holds the cluster's gossip keys. Without it, gossip is unencrypted.
 	GossipKeyFile string
@@ -85,8 +85,8 @@ type Config struct {
 	Owner string
 	// OnlyFor lists the users whose jobs the worker runs; empty for all.
 	OnlyFor []string
-	// Programs configures the sandbox of those programs. The worker's private key and gossip keys
-	// are hidden from them. With TLS or a token, the sandbox defaults to box.On.
+	// Programs configures the sandbox of the jobs' programs. The worker's private key and gossip keys are hidden
+	// from them. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config
 	// PythonEnvs has the folder or the interpreter of each Python environment that jobs may use, by name.
 	PythonEnvs map[string]string
@@ -102,7 +102,7 @@ type Config struct {
 	DrainWithin time.Duration
 	// IdleExit is how long the worker stays without a batch; 0 means forever.
 	IdleExit time.Duration
-	// Until is the time by which the worker has left; the zero time means never.
+	// Until is the time by which the worker must exit; the zero time means never.
 	Until time.Time
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry `json:"-"`
@@ -123,10 +123,10 @@ type Config struct {
 	// Supervisor restarts this process after a crash; nil if there is none.
 	Supervisor *supervisor.Child `json:"-"`
 
-	spareGossip string // replaces the default of Gossip if another worker has that port
+	spareGossip string // used instead of the default Gossip if another worker has that port
 }
 
-// withHost fills in the host, also in the name.
+// withHost fills in the default for Host, and substitutes it into Name.
 func (c Config) withHost() Config {
 	c.Host = cmp.Or(c.Host, hostName())
 	c.Name = protocol.WorkerName(c.Name, c.Host)

@@ -33,8 +33,8 @@ const (
 	firstPause, longestPause = 50 * time.Millisecond, time.Second
 	// connectWithin is the dial timeout.
 	connectWithin = 3 * time.Second
-	// probeAfter is the idle time before a keepalive ping, and probeAnswer is the ping's timeout. It is
-	// long, because the ping waits behind an upload. The session notices a silent coordinator sooner.
+	// probeAfter is the idle time before a keepalive ping, and probeAnswer is the ping's timeout. The timeout is
+	// long, because the ping may wait behind an upload. The session notices a silent coordinator sooner.
 	probeAfter, probeAnswer = 10 * time.Second, 30 * time.Second
 	// windowBytes is the HTTP/2 flow-control window.
 	windowBytes = 4 << 20
@@ -123,9 +123,9 @@ func (c *coordinators) observe(m gossip.Member) (leads bool) {
 	return leads
 }
 
-// known returns the coordinators' addresses, with the latest leader first. Coordinators that gossip
-// considers dead follow: gossip may be wrong. The token's addresses come last. Their order is random, so
-// that a standby which can't name a reachable leader isn't asked every time.
+// known returns the coordinators' addresses, with the latest leader first. Coordinators that gossip considers dead
+// come after the live ones, but are included because gossip may be wrong. The token's addresses come last, in
+// random order, so that the worker doesn't always ask the same standby, which may not know a reachable leader.
 func (c *coordinators) known() []string {
 	if c.tunneled {
 		return []string{anyCoordinator}

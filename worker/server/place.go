@@ -55,8 +55,8 @@ func (c Config) host(ctx context.Context) (string, error) {
 	return "", nil
 }
 
-// sameUser reports whether the worker talks only to processes of its own user. An address in Join makes no
-// exception, because the coordinators' addresses come from gossip, whose packets any user can forge.
+// sameUser reports whether the worker talks only to processes of its own user. This holds even if Join names an
+// address, because the coordinators' addresses come from gossip, and any user can forge gossip packets.
 func (c Config) sameUser() bool { return !c.hasTLS() && !c.Insecure && !c.Tunneled }
 
 // warnExposed logs the unprotected access that --insecure has allowed.

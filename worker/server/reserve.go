@@ -18,8 +18,8 @@ type Reservation struct {
 	lock   *os.File // keeps other workers out of the certificate folder; nil if there is none
 }
 
-// Reserve completes a configuration, and takes the things that it names. An error with the code
-// api.Invalid lists all errors in the configuration.
+// Reserve completes a configuration, and acquires the certificate folder and the gossip ports that it names. An
+// error with the code api.Invalid lists all errors in the configuration.
 func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 	config, lock, err := config.withHost().enrol()
 	config = config.withDefaults()

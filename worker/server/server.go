@@ -1,4 +1,4 @@
-// Package server is the worker process: it joins gossip, finds the leader through it or a token, and
+// Package server is the worker process. It joins gossip, finds the leader through gossip or a token, and
 // runs the worker's agent. It decides addresses, credentials and shutdown, but not which batches run. The
 // worker dials the coordinator; it needs inbound access only for gossip, health checks and
 // direct exchanges.
@@ -171,6 +171,6 @@ func (s *Server) GossipAddr() string {
 // Watched returns the telemetry server.
 func (s *Server) Watched() *telemetry.Server { return s.watched }
 
-// Drain stops the worker gracefully, and Run then returns. Waiting batches go back to the
-// coordinator. Running ones get the grace period within; 0 means Config.DrainWithin.
+// Drain stops the worker gracefully, and Run then returns. Waiting batches go back to the coordinator. Running
+// batches get the given grace period; 0 means Config.DrainWithin.
 func (s *Server) Drain(within time.Duration) { s.agent.Drain(within) }

@@ -27,14 +27,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// boss is a coordinator, led by a test: a server that gossips.
+// boss is a fake coordinator that the test controls. It serves sessions, and takes part in gossip.
 type boss struct {
 	workpb.UnimplementedWorkerServiceServer
-	heard  chan *workpb.SessionRequest // of all sessions
+	heard  chan *workpb.SessionRequest // the messages from all sessions
 	says   chan *workpb.SessionResponse
-	refuse error       // of new sessions
+	refuse error       // the error with which new sessions are refused
 	mute   atomic.Bool // answers no heartbeat
-	peers  chan string // where sessions come from
+	peers  chan string // the addresses that sessions come from
 
 	server *grpc.Server
 	addr   string
@@ -110,7 +110,7 @@ func openWith(t *testing.T, bind string, join []string, options ...grpc.ServerOp
 	return b
 }
 
-// crash ends a boss without a word.
+// crash stops a boss without announcing that it leaves.
 func (b *boss) crash() {
 	b.end()
 	<-b.ended
@@ -132,7 +132,7 @@ type hand struct {
 	ended  chan error
 }
 
-// start runs a worker that joins what gossips at an address.
+// start runs a worker that joins the gossip member at an address.
 func start(t *testing.T, join string, change ...func(*Config)) *hand {
 	t.Helper()
 	config := Config{
@@ -162,14 +162,14 @@ func start(t *testing.T, join string, change ...func(*Config)) *hand {
 	return h
 }
 
-// wait is how Run ended.
+// wait waits for Run to return, and returns its error.
 func (h *hand) wait() error {
 	err := <-h.ended
 	h.ended <- nil
 	return err
 }
 
-// hear waits for a message that has what the test wants.
+// hear waits for a message that want accepts.
 func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bool)) T {
 	t.Helper()
 	deadline := time.After(20 * time.Second)
@@ -202,7 +202,7 @@ func answer() *workpb.SessionResponse {
 	}}
 }
 
-// work is a batch of inline records for a program.
+// work returns a grant for a batch that runs a program over inline records.
 func work(lease uint64, argv ...string) *workpb.SessionResponse {
 	return &workpb.SessionResponse{
 		Jobs: []*workpb.JobContext{{
@@ -228,7 +228,7 @@ func work(lease uint64, argv ...string) *workpb.SessionResponse {
 	}
 }
 
-// A worker finds its coordinator by gossip, says who it is, and runs what it may.
+// A worker finds its coordinator by gossip, identifies itself, and runs the programs that it allows.
 func TestAWorkerTakesPart(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
 	h := start(t, b.gossip.Addr(), func(c *Config) { c.DataRoots = []string{t.TempDir()} })
@@ -246,7 +246,7 @@ func TestAWorkerTakesPart(t *testing.T) {
 	if refused := hear(t, b, outcome); refused.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_UNABLE || !strings.Contains(refused.GetFailure().GetMessage(), "cat, sleep") {
 		t.Errorf("a program that is not allowed: %v", refused)
 	}
-	probe, err := net.Dial("tcp", h.GossipAddr()) // as a coordinator does that has lost the session
+	probe, err := net.Dial("tcp", h.GossipAddr()) // as a coordinator does after losing the session
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -258,8 +258,8 @@ func TestAWorkerTakesPart(t *testing.T) {
 	}
 }
 
-// A coordinator that crashes and comes back elsewhere is found again, and told of all that
-// the worker has.
+// If a coordinator crashes and restarts at another address, the worker finds it again, and reports all that it
+// holds.
 func TestACoordinatorThatMoves(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
 	h := start(t, b.gossip.Addr())
@@ -275,7 +275,7 @@ func TestACoordinatorThatMoves(t *testing.T) {
 	}
 }
 
-// Where there are several coordinators the latest leader is asked first, and the dead last.
+// With several coordinators, the worker tries the latest leader first, and dead coordinators last.
 func TestTheLeaderIsAskedFirst(t *testing.T) {
 	c := newCoordinators(insecure.NewCredentials(), new(Server).tokenServers, quiet())
 	if _, err := c.dial(""); api.CodeOf(err) != api.Unavailable {
@@ -300,7 +300,7 @@ func TestTheLeaderIsAskedFirst(t *testing.T) {
 	saw("b", 0, gossip.Left, false, "a:1", "c:1")
 }
 
-// A leader that stands still is left as soon as gossip knows of the next one.
+// The worker leaves a frozen leader as soon as gossip reports the next leader.
 func TestAStillLeaderIsLeft(t *testing.T) {
 	old := open(t, "127.0.0.1:0")
 	old.gossip.Lead(1, gossip.LogName{})
@@ -314,8 +314,7 @@ func TestAStillLeaderIsLeft(t *testing.T) {
 	}
 }
 
-// A coordinator that hears but does not answer is left, and asked again through another
-// connection.
+// If a coordinator receives messages but doesn't answer, the worker drops the connection and opens a new one.
 func TestASilentCoordinatorIsLeft(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
 	start(t, b.gossip.Addr())
@@ -389,8 +388,8 @@ func TestAWrongConfigurationSaysAll(t *testing.T) {
 	}
 }
 
-// A worker that can't be started says why, once, and what is wrong with --join
-// before what follows from that.
+// A worker that can't start gives each reason once. It reports an error in --join instead of the errors that
+// follow from it.
 func TestWhereAWorkerIs(t *testing.T) {
 	unknown := func(context.Context, string) ([]netip.Addr, error) { return nil, errors.New("no such host") }
 	for name, test := range map[string]struct {
@@ -420,7 +419,7 @@ func TestWhereAWorkerIs(t *testing.T) {
 	}
 }
 
-// Who is told to be reached at an address of the machine's gossips there.
+// A worker whose advertised address belongs to its machine binds gossip to that address.
 func TestAdvertiseAlone(t *testing.T) {
 	c, err := Config{Join: []string{"127.0.0.1:1"}, Advertise: "127.0.0.1:9"}.place(t.Context())
 	if err != nil || c.Gossip != "127.0.0.1:9" {
@@ -428,7 +427,7 @@ func TestAdvertiseAlone(t *testing.T) {
 	}
 }
 
-// What is open since it is meant to be is said.
+// A worker that is deliberately left unprotected logs a warning.
 func TestAnOpenWorkerSaysSo(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
 	log := newWatched("level=WARN", "anyone", "as --insecure says")

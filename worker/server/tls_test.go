@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// certificates are of everybody who may meet, by name.
+// certificates returns certificates for a coordinator and a worker, by name.
 func certificates(t *testing.T) map[string]identity.Files {
 	t.Helper()
 	dir := t.TempDir()
@@ -40,7 +40,7 @@ func keeper(t *testing.T, files identity.Files) *identity.Keeper {
 	return k
 }
 
-// With TLS a worker talks to coordinators.
+// A worker with TLS connects to a coordinator that has a coordinator's certificate.
 func TestACoordinatorWithACertificate(t *testing.T) {
 	certs := certificates(t)
 	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(keeper(t, certs["coordinator"]).ServerCredentials()))
@@ -48,7 +48,7 @@ func TestACoordinatorWithACertificate(t *testing.T) {
 	hear(t, b, attach)
 }
 
-// Who only says that it is a coordinator is told nothing.
+// A worker sends nothing to a server that only claims to be a coordinator.
 func TestAFalseCoordinator(t *testing.T) {
 	certs := certificates(t)
 	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(keeper(t, certs["worker"]).ServerCredentials()))
@@ -62,7 +62,7 @@ func TestAFalseCoordinator(t *testing.T) {
 	}
 }
 
-// watched is a log that waits for a line with some words.
+// watched is a log that waits for a line with certain words.
 type watched struct {
 	words []string
 	seen  chan struct{}
@@ -70,7 +70,7 @@ type watched struct {
 
 func newWatched(words ...string) *watched { return &watched{words, make(chan struct{}, 1)} }
 
-// Write looks at a line.
+// Write checks a line for the words.
 func (w *watched) Write(line []byte) (int, error) {
 	for _, word := range w.words {
 		if !strings.Contains(string(line), word) {
@@ -86,7 +86,7 @@ func (w *watched) Write(line []byte) (int, error) {
 
 func (w *watched) logger() *slog.Logger { return slog.New(slog.NewTextHandler(w, nil)) }
 
-// A key that jobs could read is said.
+// The worker warns if jobs could read its key.
 func TestAKeyInADataFolder(t *testing.T) {
 	certs := certificates(t)
 	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(keeper(t, certs["coordinator"]).ServerCredentials()))

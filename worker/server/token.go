@@ -19,9 +19,9 @@ import (
 // ownPrefix and the worker's name form the name of its certificate folder.
 const ownPrefix = "worker-"
 
-// enrol configures a worker that has a token to use its own certificate. After a restart, the
-// worker reuses the certificate and its name. The returned lock keeps other workers from sharing them.
-// A pool's worker is replaced and never restarted, so its keys stay in memory.
+// enrol makes a worker that has a token use a certificate of its own. After a restart, the worker reuses the
+// certificate and its name. The returned lock keeps other workers from using them too. A pool's worker is replaced
+// rather than restarted, so its keys stay in memory.
 func (c Config) enrol() (Config, *os.File, error) {
 	if c.Token == "" {
 		return c, nil, nil
@@ -116,7 +116,7 @@ func (s *Server) dial(address string) (agent.Conn, error) {
 	return s.coordinators.dial(address)
 }
 
-// refresh renews the worker's own certificate, if it has one and that is due.
+// refresh renews the worker's own certificate, if it has one and the renewal is due.
 func (s *Server) refresh(ctx context.Context) error {
 	if s.own == nil {
 		return nil

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// Workers of one machine that nobody named have a certificate each, and the one that
-// starts again has its own.
+// Unnamed workers on one machine each get their own certificate. A restarted worker gets its earlier certificate
+// back.
 func TestHomesOfWorkers(t *testing.T) {
 	state, dir := t.TempDir(), t.TempDir()
 	t.Setenv("XDG_STATE_HOME", state)

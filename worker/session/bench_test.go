@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// attachedMachine is a machine with a session, as of second 0.
+// attachedMachine returns a machine that has attached at time 0.
 func attachedMachine(slots int) *Machine {
 	m := New(Config{Slots: slots})
 	m.Step(0, 1, Ticked{})

@@ -5,13 +5,14 @@ import "time"
 // credit is the worker's flow control: how many leases the coordinator may still grant.
 //
 // The worker prefetches leases, so that no slot idles for a round trip. A prefetched lease can't
-// run elsewhere, so only leases shorter than prefetchTrips round trips are prefetched; longer ones
-// lose little to latency. The target depth is the number of leases that end in two round trips. It
-// can double with each measurement while slots starve. Otherwise it decays to one lease per slot.
+// run elsewhere, so only leases shorter than prefetchTrips round trips are prefetched. For longer
+// leases, the latency hardly matters. The target depth is the number of leases that end in two round
+// trips. The depth can double with each measurement while slots starve. Otherwise it decays to one
+// lease per slot.
 //
-// Heartbeats measure the round trip, and how many leases end during it: they are answered at once,
-// on the same path as grants. Acknowledgements are unsuitable, because they wait for the log. While
-// short leases run, one heartbeat is always in flight.
+// Heartbeats measure the round trip, and how many leases end during it. They suit this because they
+// are answered at once, on the same path as grants. Acknowledgements don't, because they wait for the
+// log. While short leases run, one heartbeat is always in flight.
 type credit struct {
 	unspent int           // leases that the coordinator may still grant
 	depth   int           // leases to prefetch; 0 before the first measurement

@@ -55,7 +55,7 @@ func (m *Machine) expireDrain() {
 }
 
 // hasDrained reports whether the worker can exit: all outcomes are acknowledged, it holds no output, and the
-// coordinator, if connected, has seen the drain. LeaveAfter past the deadline, the worker exits
+// coordinator, if connected, has seen the drain. Once the deadline has passed by LeaveAfter, the worker exits
 // regardless.
 func (m *Machine) hasDrained() bool {
 	d, l := &m.drain, &m.link

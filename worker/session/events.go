@@ -22,7 +22,7 @@ const (
 	Lost Break = iota
 	// Elsewhere is a redirect to the leader. The worker reconnects at once.
 	Elsewhere
-	// Refused is a refusal that may pass, for example when another worker with the same name exits.
+	// Refused is a refusal that may be temporary. For example, another worker with the same name may exit.
 	Refused
 	// RefusedForGood is a permanent refusal.
 	RefusedForGood
@@ -42,7 +42,8 @@ type Received struct {
 // message. The shell reports it before each Ticked.
 type Heard struct {
 	Session Number
-	// At is the time for the session's own connection, and AnyAt for all of the worker's.
+	// At is the time of the last arrival on the session's own connection. AnyAt is the same for any of the
+	// worker's connections.
 	At, AnyAt Time
 }
 
@@ -66,8 +67,8 @@ type DrainAsked struct {
 // Progressed reports progress that the coordinator should learn before the next heartbeat is due.
 type Progressed struct{}
 
-// Holding reports whether the worker keeps outputs for other workers. It is then not idle, and a drain
-// waits for it.
+// Holding reports whether the worker keeps outputs for other workers. While it does, the worker doesn't count as
+// idle, and a drain doesn't finish.
 type Holding struct{ Outputs bool }
 
 // Ticked reports that time has passed. It is the first event, and the answer to each WakeAt.

@@ -2,8 +2,8 @@ package session
 
 import "time"
 
-// A worker leaves by itself when it is idle, or when its time ends. Both begin a drain, so a grant that
-// crosses the decision is returned before it starts.
+// A worker leaves by itself when it is idle, or when Config.Until is near. In both cases it begins a drain, so a
+// grant that is already in flight is returned without starting.
 
 const (
 	// DrainBefore is how long before Config.Until the worker drains.
@@ -11,10 +11,11 @@ const (
 	// stopBefore is how long before Config.Until the running leases are killed.
 	stopBefore = LeaveAfter + time.Second
 
-	// outcomePatience multiplies Config.IdleExit for a worker that has outcomes, but no coordinator.
+	// outcomePatience multiplies Config.IdleExit for a worker that has unacknowledged outcomes, but no
+	// coordinator.
 	outcomePatience = 5
-	// runningPatience is the least time that leases run on without a coordinator. Some never end without
-	// one, such as those that wait for permits.
+	// runningPatience is the minimum time for which leases keep running without a coordinator. Some leases never
+	// end without a coordinator, such as leases that wait for permits.
 	runningPatience = time.Hour
 )
 
@@ -63,7 +64,7 @@ func (m *Machine) expireIdle() {
 	}
 }
 
-// lastDrainAt returns when Config.Until begins a drain, or shortens one.
+// lastDrainAt returns the time at which Config.Until starts a drain, or shortens a drain in progress.
 func (m *Machine) lastDrainAt() Time {
 	if m.config.Until == 0 || m.drain.why == TimeIsUp {
 		return never

@@ -11,13 +11,13 @@ type leases struct {
 	held     map[Fence]*entry
 	waiting  []*entry // in grant order
 	running  int
-	guests   int   // among the running ones
+	guests   int   // how many of the running leases are guests
 	taken    int   // slots in use
 	finished int   // unacknowledged outcomes
 	kept     int64 // their size in bytes
 }
 
-// entry is a held lease, and later its outcome.
+// entry is a lease that the worker holds, and later that lease's outcome.
 type entry struct {
 	lease  Lease
 	phase  phase
@@ -33,7 +33,7 @@ func (e *entry) outcome() Outcome { return Outcome{e.lease, e.result, e.size} }
 type phase uint8
 
 const (
-	waiting  phase = iota // for a slot
+	waiting  phase = iota // it waits for a slot
 	running               // also after a Kill, until Finished
 	finished              // the outcome is unacknowledged
 )

@@ -40,15 +40,15 @@ type beat struct {
 	ended    uint64 // credit.count when it was sent
 }
 
-// silentAt is the time at which the link is dropped, because the coordinator is silent. Data on
-// another connection may hold the link up for longer, but a new link must still be able to confirm
-// the leases.
+// silentAt returns the time at which the link is dropped if the coordinator stays silent. Data on another
+// connection postpones that time, because it may be delaying this link. The limit is three quarters of the lease
+// duration, so that a new link can still confirm the leases.
 func (l *link) silentAt() Time {
 	limit := l.lease * 3 / 4
 	return min(l.heardAny.Add(missedHeartbeats*l.heartbeat), l.heard.Add(limit))
 }
 
-// hear notes when bytes have arrived. The answer to an attach or a heartbeat may wait behind them.
+// hear records when bytes have arrived. The answer to an attach or a heartbeat may be queued behind these bytes.
 func (l *link) hear(e Heard) {
 	if e.Session != l.number || l.phase < attaching {
 		return
@@ -92,9 +92,9 @@ func scramble(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// broken drops the link. A redirect is followed at once, but not twice in a row, because two
-// coordinators may name each other. The worker gives up if the refusal is permanent, or lasts
-// longer than the leases of another worker with its name could.
+// broken drops the link. It follows a redirect at once, but not twice in a row, because two coordinators may name
+// each other. The worker gives up if a refusal is permanent. It also gives up if refusals last longer than the
+// leases of another worker with the same name could.
 func (m *Machine) broken(e Broken) {
 	l := &m.link
 	if e.Session != l.number || l.phase == disconnected {
@@ -114,7 +114,7 @@ func (m *Machine) broken(e Broken) {
 	}
 }
 
-// led leaves a deposed coordinator, which may be too unresponsive to send a redirect.
+// led disconnects from a deposed coordinator, which may be too unresponsive to send a redirect.
 func (m *Machine) led(term uint64) {
 	if l := &m.link; term > l.term && (l.phase == disconnected || l.phase == attached) {
 		m.lost()
@@ -172,8 +172,8 @@ func (m *Machine) received(e Received) {
 	}
 }
 
-// confirmed begins a session. The leases that the coordinator keeps continue, and the others end.
-// All outcomes are sent, because the coordinator may still accept them.
+// confirmed begins a session. The leases in Attached.Keep continue, and the others end. All outcomes are sent,
+// because the coordinator may still accept them.
 func (m *Machine) confirmed(a *Attached) {
 	l := &m.link
 	if l.lease == 0 {
@@ -201,8 +201,8 @@ func (m *Machine) confirmed(a *Attached) {
 // progressWithin is the delay of the heartbeat after Progressed. It bounds the rate of such heartbeats.
 const progressWithin = 50 * time.Millisecond
 
-// beat sends a heartbeat when one is due. While short leases run, it sends extra ones to measure
-// the round trip.
+// beat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure the round
+// trip.
 func (m *Machine) beat() {
 	l, c := &m.link, &m.credit
 	due := m.now >= l.nextBeat
@@ -233,8 +233,8 @@ func (m *Machine) beatAnswered(sequence uint64) {
 	l.beats = append(l.beats[:0], l.beats[n:]...)
 }
 
-// nextOfLink is the next deadline of expireLink or beat. A deadline that neither acts on would make
-// the shell wake the machine in a busy loop.
+// nextOfLink returns the next deadline of expireLink or beat. If neither acted on that deadline, the shell would
+// wake the machine in a busy loop.
 func (m *Machine) nextOfLink() Time {
 	if l := &m.link; l.phase == attached {
 		return min(l.silentAt(), l.nextBeat)

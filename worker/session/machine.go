@@ -11,7 +11,7 @@ type Machine struct {
 	link   link
 	drain  drain
 
-	idleSince Time // when a lease last ran or an output was last held, or else the first attach, or else 0
+	idleSince Time // when a lease last ran or an output was last held; before that, the first attach or 0
 	holding   bool // see Holding
 
 	message   Message // this step's message to the coordinator
@@ -43,7 +43,7 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
 	}
 	m.now, m.seed = max(m.now, at), seed
 	m.message, m.effects = Message{}, nil
-	if e, ok := e.(Heard); ok { // it is about the past
+	if e, ok := e.(Heard); ok { // apply it before any expiry, as it describes the past
 		m.link.hear(e)
 	}
 	m.expireLink() // first, so that no event sees an expired lease as live

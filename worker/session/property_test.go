@@ -9,8 +9,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// world drives a machine at random and knows, more simply than the machine does, what
-// must hold.
+// world sends random events to a machine, and checks it against a simpler model.
 type world struct {
 	t       *rapid.T
 	m       *Machine
@@ -51,7 +50,7 @@ func (w *world) step(e Event) {
 	w.check()
 }
 
-// see takes an effect, and checks that it was due.
+// see applies an effect to the model, and checks that the effect was expected.
 func (w *world) see(e Effect) {
 	switch e := e.(type) {
 	case Connect:
@@ -108,12 +107,12 @@ func (w *world) sent(e Send) {
 	}
 }
 
-// inventoried checks that an inventory has everything.
+// inventoried checks that the inventory in an attach is complete.
 func (w *world) inventoried(a *Attach) {
 	started := 0
 	for _, h := range a.Leases {
 		f := h.Lease.Fence
-		if !h.Started && !w.waiting[f] || h.Started && w.waiting[f] && !w.m.drain.on { // a drain gives back what waits
+		if !h.Started && !w.waiting[f] || h.Started && w.waiting[f] && !w.m.drain.on { // a drain returns the waiting leases
 			w.t.Fatalf("%v is listed as started: %v", f, h.Started)
 		}
 		if h.Started {
@@ -125,7 +124,7 @@ func (w *world) inventoried(a *Attach) {
 	}
 }
 
-// check holds after each step.
+// check verifies the invariants that must hold after each step.
 func (w *world) check() {
 	taken := 0
 	for f := range w.running {
@@ -160,7 +159,7 @@ func (w *world) hear(r Response) {
 	}
 }
 
-// pick chooses one, in a way that repeats.
+// pick chooses one of the fences, in a reproducible way.
 func (w *world) pick(of fences) (Fence, bool) {
 	if len(of) == 0 {
 		return Fence{}, false
@@ -169,7 +168,8 @@ func (w *world) pick(of fences) (Fence, bool) {
 }
 
 func (w *world) actions() map[string]func(*rapid.T) {
-	seldom := func(t *rapid.T, one int) bool { return rapid.IntRange(0, one).Draw(t, "now") == one/2 } // the ends are drawn often
+	// Test for the middle of the range, because rapid often draws the ends.
+	seldom := func(t *rapid.T, one int) bool { return rapid.IntRange(0, one).Draw(t, "now") == one/2 }
 	return map[string]func(*rapid.T){
 		"pass": func(t *rapid.T) {
 			w.now = w.now.Add(time.Duration(rapid.IntRange(1, 2000).Draw(t, "ms")) * time.Millisecond)
@@ -227,7 +227,7 @@ func (w *world) open() {
 	}
 }
 
-// attach answers for the inventory: it keeps all, or nothing.
+// attach answers the machine's attach. It keeps either all leases of the inventory, or none.
 func (w *world) attach(keep bool) {
 	if w.m.link.phase != attaching {
 		return
@@ -251,7 +251,7 @@ func (w *world) grant(slots int) {
 	w.hear(Response{Grants: []Lease{{Fence: f, Slots: slots}}})
 }
 
-// TestRandomLives holds a machine to what its world knows, whatever happens.
+// TestRandomLives checks a machine against the model, for random sequences of events.
 func TestRandomLives(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
@@ -269,7 +269,7 @@ func TestRandomLives(t *testing.T) {
 	})
 }
 
-// TestDrainEnds: whatever a worker holds, a drain ends within its time.
+// TestDrainEnds checks that a drain ends in time, whatever the worker holds.
 func TestDrainEnds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
@@ -289,8 +289,8 @@ func TestDrainEnds(t *testing.T) {
 	})
 }
 
-// TestNothingIsReportedPastTheDeadline: once its leases are over, a machine says
-// nothing before it has attached again.
+// TestNothingIsReportedPastTheDeadline checks that once its leases have expired, a machine sends no report until
+// it has attached again.
 func TestNothingIsReportedPastTheDeadline(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := attachedMachine(1)

@@ -42,7 +42,7 @@ func configOf(t *testing.T, words []string) Config {
 	return Config{Slots: int(n["slots"]), IdleExit: time.Duration(n["idle"]) * time.Second, Until: Time(n["until"]) * Time(time.Second)}
 }
 
-// number is 0 for nothing.
+// number parses an integer. It returns 0 for an empty string.
 func number(t *testing.T, s string) int64 {
 	if s == "" {
 		return 0
@@ -54,7 +54,7 @@ func number(t *testing.T, s string) int64 {
 	return n
 }
 
-// fenceOf reads lease@term; the term is 1 when left out.
+// fenceOf parses lease@term. The term defaults to 1.
 func fenceOf(t *testing.T, s string) Fence {
 	lease, term, given := strings.Cut(s, "@")
 	f := Fence{Term: 1, Lease: uint64(number(t, lease))}
@@ -64,7 +64,7 @@ func fenceOf(t *testing.T, s string) Fence {
 	return f
 }
 
-// each converts what a list has, with commas between.
+// each converts each element of a comma-separated list.
 func each[T any](list string, convert func(string) T) []T {
 	var all []T
 	for s := range strings.SplitSeq(list, ",") {
@@ -106,21 +106,21 @@ func eventOf(t *testing.T, m *Machine, words []string) Event {
 	return nil
 }
 
-// breaks are the ends of a link.
+// breaks has the name of each Break in scripts.
 var breaks = []string{Lost: "broken", Elsewhere: "elsewhere", Refused: "refused", RefusedForGood: "refused-for-good"}
 
-// responseOf reads what the coordinator says: words with values after =.
+// responseOf parses a message from the coordinator, given as words of the form name=value.
 func responseOf(t *testing.T, words []string) Response {
 	r, term := Response{}, uint64(1)
 	fences := func(list string) []Fence { return each(list, func(s string) Fence { return fenceOf(t, s) }) }
 	for _, w := range words {
 		name, value, _ := strings.Cut(w, "=")
 		switch name {
-		case "term": // before attached
+		case "term": // must come before "attached"
 			term = uint64(number(t, value))
 		case "attached":
 			r.Attached = &Attached{Term: term, Lease: 10 * time.Second, Heartbeat: time.Second, Keep: fences(value)}
-		case "grant": // lease*slots; a guest has 0
+		case "grant": // each grant is lease*slots; a guest has 0 slots
 			r.Grants = each(value, func(s string) Lease {
 				fence, slots, _ := strings.Cut(s, "*")
 				return Lease{Fence: fenceOf(t, fence), Slots: int(number(t, slots)), Guest: slots == "0"}
@@ -147,7 +147,7 @@ func fenceText(f Fence) string {
 	return fmt.Sprintf("%d@%d", f.Lease, f.Term)
 }
 
-// told writes an effect as scripts do.
+// told formats an effect as it appears in scripts.
 func told(e Effect) string {
 	switch e := e.(type) {
 	case Connect:

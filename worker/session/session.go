@@ -1,12 +1,12 @@
 // Package session is the worker's side of leases, as a pure state machine. It decides when leases
-// start, how many more to request, when to report, reconnect and leave. Time and randomness are
-// arguments of Step, and I/O is returned as effects. Running batches, their timeouts and the wire
-// format are the shell's job; they pass through as opaque payloads.
+// start, how many more to request, and when to report, reconnect and leave. Time and randomness are
+// arguments of Step, and I/O is returned as effects. The shell, which calls Step, runs the batches and
+// handles their timeouts and the wire format. Batches pass through the machine as opaque payloads.
 //
-// All leases of a session are renewed together. A coordinator whose bytes arrive is alive. If it
-// falls silent, the worker drops the link well before the leases expire, and reports nothing until a
-// coordinator has answered a new attach. Meanwhile the leases keep running, and their outcomes are
-// kept. The ledger decides whether those still count.
+// All leases of a session are renewed together. The coordinator counts as alive while its bytes arrive.
+// If it falls silent, the worker drops the link well before the leases expire, and reports nothing until
+// a coordinator has answered a new attach. Meanwhile the leases keep running, and their outcomes are
+// kept. The ledger decides whether those outcomes still count.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package session
@@ -44,8 +44,8 @@ const (
 
 // Config configures a Machine.
 type Config struct {
-	// Session is the first session's number minus one. It must exceed the numbers of all earlier
-	// sessions; the start time in nanoseconds does.
+	// Session is the first session's number minus one. It must exceed the numbers of all earlier sessions. The
+	// start time in nanoseconds is a suitable value.
 	Session Number
 	// Slots is how many batches run at once, 1 to MaxSlots.
 	Slots int
@@ -53,7 +53,7 @@ type Config struct {
 	Drain time.Duration
 	// IdleExit is how long the worker stays without a batch, counting from time 0; 0 means forever.
 	IdleExit time.Duration
-	// Until is the time by which the worker has left; 0 means never.
+	// Until is the time by which the worker must exit; 0 means never.
 	Until Time
 }
 

@@ -19,7 +19,7 @@ func (t Time) Add(d time.Duration) Time {
 // Sub returns how long t is after u.
 func (t Time) Sub(u Time) time.Duration { return time.Duration(t - u) }
 
-// Number numbers a worker's sessions; each attach has a higher one.
+// Number is the sequence number of a worker's session. Each attach has a higher number.
 type Number uint64
 
 // Fence identifies a lease uniquely across all logs and terms.
@@ -111,7 +111,7 @@ type Ack struct {
 // Revoke takes a lease back.
 type Revoke struct {
 	Fence Fence
-	// IfWaiting spares a lease that has started.
+	// IfWaiting revokes the lease only if it has not started.
 	IfWaiting bool
 }
 

@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// TestCheckTellsAll: an operator corrects a configuration once.
+// TestCheckTellsAll checks that Check reports all errors together, so that an operator has to correct a
+// configuration only once.
 func TestCheckTellsAll(t *testing.T) {
 	err := Config{Slots: 0, Drain: -1}.Check()
 	for _, part := range []string{"slots", "drain"} {
@@ -19,7 +20,8 @@ func TestCheckTellsAll(t *testing.T) {
 	}
 }
 
-// TestStrangeFinishedPanics: a shell that ends what does not run is broken.
+// TestStrangeFinishedPanics checks that the machine panics if the shell reports the end of a lease that isn't
+// running.
 func TestStrangeFinishedPanics(t *testing.T) {
 	defer func() {
 		if recover() == nil {

@@ -1,6 +1,6 @@
-// Package chronicle remembers how a job's work went: its timeline, the time of its stages, its items and
-// errors. Its memory, and its time for an attempt, don't depend on the number of batches or workers.
-// It is only for display: nothing in it is logged, and no decision depends on it.
+// Package chronicle records how a job's work went: its timeline, the time of its stages, its items and errors. Its
+// memory use and its cost per attempt don't depend on the number of batches or workers. It is only for display:
+// nothing in it is logged, and no decision depends on it.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package chronicle
@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Chronicle is the history of one job under one leader. The times of its calls must not decrease.
+// Chronicle is the history of one job under one leader. The times passed to its methods must not decrease.
 type Chronicle struct {
 	job    *state.Job
 	line   timeline
@@ -40,7 +40,7 @@ type Attempt struct {
 	call     *pb.Item
 }
 
-// Begun reports whether Begin has returned this attempt.
+// Begun reports whether the attempt was returned by Begin, and so is not the zero value.
 func (a *Attempt) Begun() bool { return a.row != nil }
 
 // ReadEarlier notes the records that an attempt has read at unknown times. The timeline's rates leave them out.
@@ -134,7 +134,7 @@ func (c *Chronicle) Retried(o *workpb.Outcome, at plan.Time) {
 	c.errors.of(o.RetriedError, at).failures += int64(o.CallRetries)
 }
 
-// MostFailures returns the error with which the most attempts and calls have failed, and their number.
+// MostFailures returns the most frequent error of attempts and calls, and how often it occurred.
 func (c *Chronicle) MostFailures() (message string, failures int64) {
 	for _, e := range c.errors {
 		if e.failures > failures {
@@ -154,7 +154,8 @@ type Running struct {
 }
 
 // Detail returns a new message with the job's strip, stages, timeline, items and errors. It changes nothing. The
-// argument wanted is the number of slots that the job wants now. Adding skew to a time gives the wall clock's time.
+// argument wanted is the number of slots that the job wants now. The argument skew is added to the ledger's times
+// to get wall-clock times.
 func (c *Chronicle) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
 	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
 	if p := c.job.Plan; p != nil {

@@ -18,9 +18,9 @@ const (
 	maxErrorBytes = 400
 )
 
-// errorCounts counts a job's errors by kind. When it is full, a new kind replaces the rarest one and
-// inherits its rank. So a frequent error is found even if it begins late (A. Metwally et al.,
-// Space-Saving, ICDT 2005).
+// errorCounts counts a job's errors by kind. When the list is full, a new kind replaces the rarest kind and
+// inherits its rank. So a frequent error is found even if it first occurs late (A. Metwally et al., Space-Saving,
+// ICDT 2005).
 type errorCounts []*errorCount
 
 type errorCount struct {
@@ -92,8 +92,8 @@ func reasonsOf(f *pb.Failure) (reasons []string) {
 	return reasons
 }
 
-// setAside counts bad records. Workers report reasons only for the first few, so all records are divided evenly among
-// these reasons.
+// setAside counts bad records. Workers report reasons only for the first few records, so the total is divided
+// evenly among the reported reasons.
 func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time) {
 	for i, reason := range reasons {
 		if share := records / int64(len(reasons)-i); share > 0 {

@@ -12,9 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An item is a row in the job's table of inputs, and workers report its name. Each attempt that ends without a result
-// is added to the history of its positions. The batch that finishes those positions turns their history into rows, so
-// each item ends exactly once.
+// An item is a row in the job's table of inputs. Workers report the item's name. Each attempt that ends without a
+// result is added to the history of its positions. When a batch finishes those positions, their history is turned
+// into rows. So each item ends exactly once.
 
 const (
 	// A table has at most maxItems rows, with maxItemBytes of text.
@@ -60,7 +60,7 @@ func clip(text string) string { return protocol.Clip(text, protocol.MaxProgressB
 
 func (it item) bytes() int { return len(it.name) + len(it.file) + len(it.err) }
 
-// then returns a history with later attempts added. It prefers a record's name to a batch's name.
+// then returns the history it, extended by later attempts. It prefers a record's name to a batch's name.
 func (it item) then(later item) item {
 	if later.isRecord || !it.isRecord && later.name != "" {
 		it.label = later.label
@@ -91,7 +91,7 @@ func (h histories) of(r plan.Range) item {
 	}
 }
 
-// take removes the history of a range and returns it. If a worker is given, the history names that worker.
+// take removes the history of a range and returns it. If worker is not empty, it is set as the history's worker.
 func (h *histories) take(r plan.Range, worker plan.WorkerID) item {
 	it := h.of(r)
 	for h.Overlaps(r.From, r.To) {

@@ -92,7 +92,8 @@ func (list *rows) choose(worker plan.WorkerID) *row {
 	return best
 }
 
-// add inserts a row for a worker that has `own` rows: after these, or at the end if it has none.
+// add inserts a new row for a worker that already has own rows. The new row goes after the worker's other rows, or
+// at the end if it has none.
 func (list *rows) add(worker plan.WorkerID, own int) *row {
 	at := len(*list)
 	if own > 0 {
@@ -102,10 +103,11 @@ func (list *rows) add(worker plan.WorkerID, own int) *row {
 	return (*list)[at]
 }
 
-// shrink frees a row. It merges two rows of the worker with the most rows, if that worker has more than keep.
+// shrink frees a row by merging two rows of the worker with the most rows. It does nothing unless that worker has
+// more than keep rows.
 func (list *rows) shrink(keep int) {
 	all, last, run := *list, 0, 1
-	if all[len(all)-1].worker == "" { // each worker has one row
+	if all[len(all)-1].worker == "" { // a shared last row means that no worker has two rows
 		return
 	}
 	for i := 1; i < len(all); i++ {

@@ -71,7 +71,7 @@ func (c *Chronicle) stageStats(running []Running, at plan.Time) (list []*pb.Stag
 		g, s := c.job.Stages[n], c.peek(n)
 		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Total().Batches}
 		if m.Counters = plan.Add(nil, g.Total().Sum); m.Counters != nil {
-			m.Counters.Custom, m.Counters.Notes = nil, nil // the job has their sums
+			m.Counters.Custom, m.Counters.Notes = nil, nil // omitted, because the job's status has their sums
 		}
 		for _, x := range running {
 			if x.stage == n {

@@ -70,7 +70,8 @@ func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	}
 	bad, _ := badRecords(c.job)
 	active, busy := c.runningItems(running, at)
-	add(itemRunning, active[:min(len(active), maxRunning)], int64(len(active))) // first, so that a hanging item is listed even if the table fills up
+	// Running items come first, so that a hanging item is listed even if the table fills up.
+	add(itemRunning, active[:min(len(active), maxRunning)], int64(len(active)))
 	add(itemFailed, slices.Concat(fatal, c.ended.failed), bad+int64(len(fatal)))
 	add(itemUnfinished, c.unfinishedItems(busy), 0)
 	add(itemRetried, c.ended.retried, c.ended.allRetried)
@@ -79,7 +80,7 @@ func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	return table
 }
 
-// fatalItems returns the items that have failed the job.
+// fatalItems returns the items that caused the job to fail.
 func (c *Chronicle) fatalItems() (items []item) {
 	fault := c.job.Fault
 	r := plan.RangeOf(fault.GetRange())
@@ -137,7 +138,7 @@ func (c *Chronicle) unfinishedItems(busy []cut.Set) (items []item) {
 func (c *Chronicle) row(it item, state pb.ItemState) *pb.Item {
 	switch {
 	case it.file != "" && c.job.Plan.GetFormat() == pb.Format_FORMAT_FILES:
-		if path.Base(it.name) != path.Base(it.file) || strings.HasPrefix(it.name, `{"`) { // a function gets more than the name
+		if path.Base(it.name) != path.Base(it.file) || strings.HasPrefix(it.name, `{"`) { // a function's record has more than the file name
 			it.name = it.file
 		}
 		it.file, it.offset = "", 0

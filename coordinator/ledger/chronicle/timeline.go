@@ -31,7 +31,7 @@ type timeline struct {
 	lastDone plan.Time
 }
 
-// gauges are figures that hold until they are set again.
+// gauges are measurements that keep their value until they are set again.
 type gauges struct{ wanted, lag, epochRecords, epochSeconds, epochDelay float32 }
 
 // then merges the gauges of two consecutive columns. It keeps the later values, and the highest lag.
@@ -126,7 +126,8 @@ func (t *timeline) addBatch(records int64, took time.Duration) {
 	t.lastDone = t.now
 }
 
-// paint draws an attempt from its start to now. It leaves an ended attempt's last column to the slot's next attempt.
+// paint draws an attempt from its start to now. If the attempt has ended, its last column is left to the slot's
+// next attempt.
 func (t *timeline) paint(r *row, a *Attempt, how pb.SpanOutcome) {
 	from := t.column(a.began)
 	to := max(len(t.samples)-1, from+1)

@@ -9,7 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// OfRecords lays out a stage whose positions are the records of earlier stages, of some bytes in all.
+// OfRecords returns the layout of a stage whose positions are the records of earlier stages. The argument bytes is
+// the total size of the records.
 func OfRecords(c *workpb.Cut, records plan.Position, bytes int64) *Layout {
 	all := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(max(records, 1)), SizeBytes: bytes}
 	return New(&workpb.Plan{Fragments: []*workpb.Fragment{all}}, &workpb.StagePlan{Cut: c})
@@ -23,12 +24,12 @@ type CallPace struct {
 	Calls *workpb.Calls
 	Haste Haste
 
-	window             float64 // the largest next batch, in positions; at least one call
-	positions, seconds float64 // of recent batches, without seeking and loading
-	seeking            float64 // the recent seconds before a batch's first record
-	quickest           float64 // the seconds of the quickest batch
-	cheapest           float64 // the least seconds per call of any batch
-	handsBack          bool    // a batch about as quick as the quickest has run out of time between two calls
+	window             float64 // the maximum size of the next batch, in positions; at least one call
+	positions, seconds float64 // sums over recent batches, without seeking and loading
+	seeking            float64 // the recent time to find a batch's first record, in seconds
+	quickest           float64 // the duration of the quickest batch, in seconds
+	cheapest           float64 // the lowest seconds per call of any batch
+	handsBack          bool    // even a batch about as quick as the quickest has run out of time
 }
 
 // Haste limits how long a result waits for the later calls of its batch.
@@ -45,33 +46,34 @@ const (
 
 // Timing is the measurement of one batch of calls.
 type Timing struct {
-	// Positions are done, and had this many Records.
+	// Positions is the number of finished positions, and Records the number of records in them.
 	Positions plan.Position
 	Records   int64
-	// Calling is the time from the first record on, and Seeking the time before.
+	// Calling is the time since the first record was found, and Seeking is the time that it took to find that
+	// record.
 	Calling, Seeking time.Duration
 	// HandedBack means that the batch ended because its time, CallFor, was over.
 	HandedBack bool
 	CallFor    time.Duration
-	// Outdated means that the batch was cut before the latest Restart, so it lets no batch grow.
+	// Outdated means that the batch was cut before the latest Restart, so its timing must not make batches grow.
 	Outdated bool
 }
 
 const (
-	// growth is how much larger than a finished batch the next one may be.
+	// growth is the factor by which the next batch may be larger than a finished batch.
 	growth = 4
-	// memory is the weight that earlier measurements keep at each new one.
+	// memory is the weight of the earlier measurements when a new measurement is added.
 	memory = 0.7
 	// A batch should take seekShare times as long as finding its first record, and fixedShare times as
 	// long as the work that every batch repeats.
 	seekShare, fixedShare = 10, 5
-	// patience is the multiple of its expected time after which a batch hands its records back.
+	// patience sets when a batch hands its remaining records back: after this many times its expected duration.
 	patience = 2
 	// A compressed file stays in one batch if it takes at most wholeTargets times the target time.
 	wholeTargets = 30
-	// shortestBatch is the time to which batches shrink toward the end, in seconds.
+	// shortestBatch is the minimum duration to which batches shrink toward the end of a stage, in seconds.
 	shortestBatch = 0.005
-	// shortestCallFor keeps a short delay of the worker from ending a batch.
+	// shortestCallFor is the minimum of CallFor. It keeps a brief stall of the worker from ending a batch.
 	shortestCallFor = 100 * time.Millisecond
 )
 
@@ -112,7 +114,7 @@ func (p *CallPace) speed() float64 {
 	return p.positions / p.seconds
 }
 
-// fixed estimates the seconds that a batch takes whatever its size, apart from seeking.
+// fixed estimates the fixed overhead of a batch in seconds, apart from seeking.
 func (p *CallPace) fixed() float64 { return p.quickest - p.cheapest }
 
 // target returns how many seconds of calls a batch should have.
@@ -120,13 +122,14 @@ func (p *CallPace) target(s *Sizes) float64 {
 	return max(s.Target.Seconds(), seekShare*p.seeking, fixedShare*p.fixed())
 }
 
-// wanted returns the size of the next batch: a whole number of calls, and at most some positions.
+// wanted returns the size of the next batch in positions. It is a whole number of calls, and is capped by the
+// argument most.
 func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 	if p.Calls.GetOneCall() {
 		return plan.Position(p.call())
 	}
 	seconds := p.target(s)
-	if !p.handsBack { // the quickest batch's time may be the same for any number of records
+	if !p.handsBack { // the quickest batch's time may be pure overhead
 		seconds = max(seconds, fixedShare*p.quickest)
 	}
 	if p.Haste != NoHaste {
@@ -145,7 +148,8 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 	return plan.Position(max(math.Floor(min(size, p.window, most)/p.call()), 1) * p.call())
 }
 
-// Usual returns the size to which batches grow while there are plenty of positions. Enough is as in Ask.
+// Usual returns the size to which batches grow while plenty of positions are left. The argument enough is like
+// Ask.Enough.
 func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
 	grown := *p
 	if p.speed() > 0 {
@@ -166,14 +170,14 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 		return y.late(from, end, want, s.MaxFiles)
 	case y.whole[f] && a.Most == 0 && p.takesWhole(last-from, s, a):
 		return last
-	case y.whole[f], p.call() > 1 && y.unit == workpb.Unit_UNIT_ROWS: // the end of a row group would make a smaller call
+	case y.whole[f], p.call() > 1 && y.unit == workpb.Unit_UNIT_ROWS: // cutting at a row group's end would leave a call short of rows
 		return from + want
 	}
 	return y.cutNear(f, from, last, from+want)
 }
 
-// takesWhole reports whether the rest of a compressed file is one batch. Each part of it would have to
-// decompress all earlier parts again.
+// takesWhole reports whether the rest of a compressed file should be one batch. If the file were split, each part
+// would have to decompress all earlier parts again.
 func (p *CallPace) takesWhole(size plan.Position, s *Sizes, a Ask) bool {
 	othersHaveWork := size <= a.Left/plan.Position(max(a.Slots, 1))
 	return othersHaveWork && p.Haste == NoHaste && float64(size) <= wholeTargets*min(p.window, p.speed()*p.target(s))

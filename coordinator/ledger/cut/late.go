@@ -14,8 +14,8 @@ import (
 type Sizes struct {
 	// Target is how long a batch should take. Toward the end, batches shrink to Least.
 	Target, Least time.Duration
-	// First and Min are the largest and smallest batch while the speed is unknown. Max bounds all
-	// batches. The unit is bytes.
+	// First and Min are the maximum and minimum batch size while the speed is unknown. Max bounds all batches. The
+	// unit is bytes.
 	First, Min, Max int64
 	// FirstRecords, MinRecords and MaxRecords are the same for inline records
 	// and ranges, which have no size in bytes.
@@ -24,7 +24,8 @@ type Sizes struct {
 	Exchange int64
 	// Piece is how many bytes a consumer should get of each keyed output.
 	Piece int64
-	// FanIn limits the keyed outputs of one merge. MergeCost is how many pieces a round of merges must save.
+	// FanIn limits the keyed outputs of one merge. MergeCost is how many pieces a round of merges must save to be
+	// worthwhile.
 	FanIn, MergeCost int64
 	// MaxFiles bounds the fragments in a batch.
 	MaxFiles int
@@ -34,7 +35,7 @@ type Sizes struct {
 // time than a byte of text.
 const columnar = 4
 
-// bounds are the limits of a late cut, in positions.
+// bounds are the size limits, in positions, of a batch that is cut by measured speed.
 type bounds struct{ first, least, most float64 }
 
 func (y *Layout) bounds(s *Sizes) bounds {
@@ -51,12 +52,13 @@ func (y *Layout) bounds(s *Sizes) bounds {
 
 // Ask holds the inputs for sizing the next batch.
 type Ask struct {
-	// Enough is the number of positions whose results the next stage can take from a batch of calls; 0 for any.
+	// Enough is the size, in positions, of a batch of calls whose results give the next stage all that it can
+	// take. 0 means no limit.
 	Enough plan.Position
 	// Left is the number of free positions. Slots is how many batches could run at a time.
 	Left  plan.Position
 	Slots int
-	// Speed is the worker's, in positions per second; 0 while it is unknown.
+	// Speed is the worker's speed in positions per second; 0 while it is unknown.
 	Speed float64
 	// Most caps the size, after a batch ran out of memory or while a LIMIT is probed; 0 is no cap.
 	Most plan.Position
@@ -66,9 +68,9 @@ type Ask struct {
 	Costly bool
 }
 
-// End returns the end of a batch at the start of the free range [from, end). The batch takes the
-// target time at its worker's speed, and less toward the end, so that all workers finish together.
-// While the speed is unknown, it is a fair share. A user's fixed rule overrides this.
+// End returns the end of a batch at the start of the free range [from, end). The batch is sized to take the target
+// time at its worker's speed. Batches shrink toward the end of the stage, so that all workers finish together.
+// While the speed is unknown, each slot gets a fair share. A fixed rule from the user overrides all of this.
 func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	if y.pieces != nil {
 		return min(y.Next(from), end)
@@ -88,8 +90,9 @@ func (y *Layout) assumedBytes() float64 {
 	return cmp.Or(float64(y.SizeOf(0, y.Total())), recordBytes*float64(y.Total()))
 }
 
-// share returns the least size of a batch that repeats work, such as a join's hash table; otherwise 0.
-// Such batches are equal, and their number is a multiple of the slots.
+// share returns the minimum batch size for a stage in which every batch repeats some work, such as building a
+// join's hash table. It returns 0 for other stages. Such batches have equal sizes, and their number is a multiple
+// of the slots.
 func (y *Layout) share(a Ask) plan.Position {
 	repeated := float64(max(y.cut.GetLeastBytes(), a.Shared))
 	if repeated <= 0 {
@@ -122,8 +125,8 @@ func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) 
 	return plan.Position(max(least, float64(front)/float64(max(slots, 1)), 1))
 }
 
-// late returns the end of a batch of about want positions at the start of
-// [from, end). It holds part of one fragment, or whole small ones.
+// late returns the end of a batch of about want positions at the start of [from, end). The batch holds either a
+// part of one fragment, or several whole small fragments.
 func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position {
 	f := y.at(from)
 	last := min(y.starts[f+1], end)
@@ -157,8 +160,8 @@ func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 	return y.cutNear(f, from, last, from+want)
 }
 
-// cutNear returns a fragment's allowed cut that is nearest to want. Rows may be cut anywhere, so
-// there a cut that is far away is ignored.
+// cutNear returns the fragment's allowed cut that is nearest to want. If the unit is rows, any position is
+// allowed, so a cut that is far away is ignored.
 func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
 	cuts, start := y.cutsOf(f), y.starts[f]
 	i, _ := slices.BinarySearch(cuts, int64(want-start))

@@ -12,20 +12,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Layout maps a stage's fragments to one line of positions, and holds the cuts of a fixed rule. It
-// depends only on the plan, and takes at most BytesPerFragment, and 8 bytes for each cut.
+// Layout maps a stage's fragments to one sequence of positions, and holds the cuts of a fixed rule. It depends
+// only on the plan. Its memory is at most BytesPerFragment for each fragment, plus 8 bytes for each cut.
 type Layout struct {
 	cut      *workpb.Cut
 	first    int             // the index of the first fragment in the plan
-	starts   []plan.Position // of each fragment, and the end of the last
-	whole    []bool          // the fragment must be one split
-	cuts     []int64         // of all fragments, each relative to its fragment
-	firstCut []int32         // each fragment's index in cuts, and the end of the last
-	bytes    int64           // of all fragments; 0 if they have no size
+	starts   []plan.Position // the start of each fragment, then the end of the last
+	whole    []bool          // per fragment: it can't be split
+	cuts     []int64         // the cuts of all fragments, each relative to its fragment
+	firstCut []int32         // the index of each fragment's first cut, then len(cuts)
+	bytes    int64           // the total size of the fragments; 0 if they have no size
 	unit     workpb.Unit
 	keyed    bool // the outputs go into an exchange
-	// pieces is the number of batches per fragment under a fixed rule. 0 means that the fragment
-	// joins the previous batch. The slice is nil if batches are cut late.
+	// pieces is the number of batches per fragment under a fixed rule. 0 means that the fragment joins the
+	// previous batch. The slice is nil if batches are cut by measured speed.
 	pieces []int32
 	stride int64 // positions per piece, if the rule fixes that
 }
@@ -215,8 +215,8 @@ func (y *Layout) fix(fragments iter.Seq2[int, *workpb.Fragment]) {
 	}
 }
 
-// fixRecords makes a batch of each interval between cuts. If positions are records, it counts them
-// instead.
+// fixRecords computes the pieces for a fixed number of records per batch. Each interval between two cuts is one
+// batch. If the positions are records and there are no cuts, it divides them by the batch size instead.
 func (y *Layout) fixRecords() {
 	if y.unit != workpb.Unit_UNIT_BYTES {
 		y.stride = max(y.cut.GetSize(), 1)
@@ -243,7 +243,7 @@ func (y *Layout) fixBytes(fragments iter.Seq2[int, *workpb.Fragment]) {
 		switch {
 		case bytes > size:
 			y.pieces[f] = int32(min((bytes-1)/size+1, y.most(f)))
-			packed, files = size, 0 // the next one begins a batch
+			packed, files = size, 0 // the next fragment begins a new batch
 		case f > 0 && packed+bytes <= size && files < y.maxFiles():
 			packed, files = packed+bytes, files+1
 		default:
@@ -263,7 +263,7 @@ func (y *Layout) maxFiles() int64 {
 // batches than requested.
 func (y *Layout) fixGroups() {
 	n := max(y.cut.GetSize(), 1)
-	var group, files int64 // groups begun, files in the last
+	var group, files int64 // the number of groups so far, and of files in the last group
 	for f := range y.pieces {
 		middle := y.starts[f] + (y.starts[f+1]-y.starts[f])/2
 		due := mulDiv(min(group, n), int64(y.Total()), n) <= int64(middle)
@@ -285,8 +285,8 @@ func (y *Layout) fixPieces() {
 	for f := range order {
 		order[f] = f
 	}
-	// Fragments with the fewest cuts for their size come first, so that the others can take the
-	// rest.
+	// Handle the fragments with the fewest cuts for their size first, so that the other fragments can take the
+	// remaining batches.
 	density := func(f int) float64 { return float64(y.most(f)) / float64(y.extent(f)) }
 	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(density(a), density(b)) })
 	extent := int64(y.Total())

@@ -9,14 +9,14 @@ import (
 type Exchange struct {
 	Cut   *workpb.Cut
 	Width plan.Position
-	// Divided is the bytes that the batches divide. Shared is the bytes that each batch reads.
+	// Divided is the bytes that are divided among the batches. Shared is the bytes that every batch reads in full.
 	Divided, Shared int64
 	// Keyed: each batch reads a piece of every output.
 	Keyed bool
 }
 
-// End returns the end of a batch at the start of the free range [from, end). Less than small bytes
-// are one batch.
+// End returns the end of a batch at the start of the free range [from, end). An exchange with fewer bytes than the
+// argument small is a single batch.
 func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) plan.Position {
 	width := int64(x.Width)
 	n := min(x.batches(s, small, x.usefulSlots(s, a)), width)
@@ -37,11 +37,13 @@ func (x Exchange) usefulSlots(s *Sizes, a Ask) int64 {
 	return min(slots, s.side(float64(x.Divided)))
 }
 
-// manyBatches is the number of batches of a keyed exchange from which they are up to twice as large.
+// manyBatches is the number of batches above which a keyed exchange makes its batches larger, up to twice the
+// usual size.
 const manyBatches = 2048
 
-// batches returns the number of batches. By size, it is a multiple of the slots, so that no slot is
-// idle in the last round. A very large exchange has the same number on most fleets, which Merges expects.
+// batches returns the number of batches. If the number follows from the input's size, it is a multiple of the
+// slots, so that no slot is idle in the last round. A very large exchange gets the same number on most fleets,
+// which Merges relies on.
 func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 	switch {
 	case x.Cut.GetRule() == workpb.CutRule_CUT_RULE_BATCHES:
@@ -60,8 +62,8 @@ func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 	return n
 }
 
-// Forwarded returns the position of a stage that gets an output. The output takes size of total
-// bytes, and follows before bytes.
+// Forwarded returns the position that receives an output, in a stage of the given width. Outputs are spread by
+// size: this output has size bytes, the earlier outputs have before bytes, and all outputs have total bytes.
 func Forwarded(before, size, total int64, width plan.Position) plan.Position {
 	return plan.Position(mulDiv(before+size/2, int64(width), total))
 }

@@ -7,18 +7,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A piece is the part of one keyed output that one consumer reads. Each costs a request and about a frame of
-// other consumers' rows, and there are producers times consumers of them. So both numbers follow the square
-// root of the bytes. Where that leaves small pieces, neighbouring outputs are merged first.
+// A piece is the part of one keyed output that one consumer reads. Each piece costs a request, and about one frame
+// of other consumers' rows. The number of pieces is producers times consumers, so both of these numbers grow with
+// the square root of the bytes. If the pieces are still small, neighbouring outputs are merged first.
 
 const (
-	// A merge copies all bytes, so it pays only for pieces below Sizes.Piece divided by pieceRange. In a
-	// large exchange, pieces grow up to pieceRange times that size, to keep their number below manyPieces.
+	// A merge copies all bytes, so it pays off only for pieces smaller than Sizes.Piece divided by pieceRange. In
+	// a large exchange, pieces grow up to pieceRange times Sizes.Piece, to keep their number below manyPieces.
 	pieceRange = 4
 	manyPieces = 1_900_000
-	// guessMargin multiplies Sizes.MergeCost if the number of consumers is a guess. A small fleet has fewer.
+	// guessMargin multiplies Sizes.MergeCost if the number of consumers is only a guess. A small fleet has fewer
+	// consumers than guessed.
 	guessMargin = 128
-	// fewProducers are allowed for any input, so that the slots of a small machine finish together.
+	// fewProducers is the number of producers that is allowed for any input, so that the slots of a small machine
+	// finish together.
 	fewProducers = 8
 )
 
@@ -27,8 +29,8 @@ func (s *Sizes) side(bytes float64) int64 {
 	return int64(max(math.Ceil(math.Sqrt(bytes/float64(s.Piece))), 1))
 }
 
-// leastProducer returns the smallest batch of a stage with keyed outputs; otherwise 0. It assumes that the
-// outputs are as large as the input.
+// leastProducer returns the minimum batch size of a stage with keyed outputs, and 0 for other stages. It assumes
+// that the outputs are as large as the input.
 func (y *Layout) leastProducer(s *Sizes, a Ask) plan.Position {
 	if !y.keyed || a.Costly && a.Speed == 0 {
 		return 0
@@ -40,11 +42,11 @@ func (y *Layout) leastProducer(s *Sizes, a Ask) plan.Position {
 	return plan.Position(math.Ceil(least))
 }
 
-// Merges returns the ranges of a stage's keyed outputs that should each become one output before the
-// exchange is read. None overlaps apart.
+// Merges returns the ranges of a stage's keyed outputs that should each be merged into one output before the
+// exchange is read. No range overlaps the set apart.
 //
-// The answer must not depend on the fleet. Consumers compute their bounds from the outputs, so a new leader
-// must not merge outputs whose consumers an earlier leader has started.
+// The answer must not depend on the fleet. Consumers compute their bounds from the outputs, so a new leader must
+// not merge outputs whose consumers an earlier leader has started.
 func (x Exchange) Merges(outputs []Span[*workpb.Output], apart *Set, s *Sizes) [][2]plan.Position {
 	consumers, cost := x.Cut.GetSize(), s.MergeCost
 	if x.Cut.GetRule() != workpb.CutRule_CUT_RULE_BATCHES {
@@ -67,8 +69,8 @@ func (x Exchange) Merges(outputs []Span[*workpb.Output], apart *Set, s *Sizes) [
 	return runs
 }
 
-// runsOf groups small neighbours until they have the target's bytes, or fanIn outputs. It also returns by how
-// many the outputs become fewer.
+// runsOf groups small neighbouring outputs until a group has target bytes or fanIn outputs. It also returns how
+// many fewer outputs there will be after merging the groups.
 func runsOf(list []Span[*workpb.Output], apart *Set, target, fanIn int64) (runs [][2]plan.Position, fewer int64) {
 	joins := func(first, next int) bool {
 		o := list[next].Value

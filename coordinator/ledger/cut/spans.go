@@ -47,7 +47,7 @@ func (s *Spans[T]) Get(from, to plan.Position) *Span[T] {
 	return nil
 }
 
-// Put adds a span that overlaps none, and returns its index.
+// Put adds a span, and returns its index. The span must not overlap any other span.
 func (s *Spans[T]) Put(from, to plan.Position, value T) int {
 	i := s.After(from)
 	s.List = slices.Insert(s.List, i, Span[T]{from, to, value})

@@ -12,10 +12,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Fair reports whether a user may take n more of a resource with capacity most, of which the user
-// has own and all users have all. A user may hold as much as then stays free. One greedy user
-// leaves half, and two leave a third, so a newcomer finds room (the dynamic threshold of Choudhury
-// and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998, with a factor of 1).
+// Fair reports whether a user may take n more units of a resource. The resource's capacity is most, the user
+// already holds own, and all users together hold all.
+//
+// A user may hold at most as much as would remain free. One greedy user leaves half of the capacity free, and two
+// leave a third, so a newcomer finds room (the dynamic threshold of Choudhury and Hahne, IEEE/ACM Transactions on
+// Networking 6(2), 1998, with a factor of 1).
 func Fair(own, all, n, most int64) bool {
 	left := most - all - n
 	return left >= 0 && (own == 0 || own+n <= left)
@@ -24,8 +26,8 @@ func Fair(own, all, n, most int64) bool {
 // Limits of a plan, besides the limits in package api.
 const (
 	maxPositions = 1 << 60
-	maxReplanned = 32 << 20 // bytes of all stages, which a stage that replans gets in one message
-	sumBytes     = 32       // of a list's hash
+	maxReplanned = 32 << 20 // bytes of all stages; a stage that replans gets them in one message
+	sumBytes     = 32       // the length of a file list's hash
 )
 
 // Check returns the first error in each part of a plan, joined. An invalid plan fails its job.
@@ -134,12 +136,13 @@ func checkFeeds(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	return nil
 }
 
-// forwardsInput reports whether a stage's first read gives each record to the first step of one batch.
+// forwardsInput reports whether a stage's first read forwards each record to exactly one batch, as the input of
+// its first step.
 func forwardsInput(s *workpb.StagePlan) bool {
 	return len(s.Reads) > 0 && s.Reads[0].Table == "" && s.Reads[0].Mode == workpb.ReadMode_READ_MODE_FORWARD
 }
 
-// onePositionEach reports whether a cut makes a batch of each position.
+// onePositionEach reports whether a cut makes every position a batch of its own.
 func onePositionEach(c *workpb.Cut) bool {
 	return c.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && c.GetSize() == 1
 }

@@ -11,8 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// Add adds c to sum in place and returns sum, as append does. Nil means all zeros, also in the
-// result.
+// Add adds c to sum in place and returns sum, as append does. A nil argument or result stands for all zeros.
 func Add(sum, c *pb.Counters) *pb.Counters {
 	if c == nil {
 		return sum

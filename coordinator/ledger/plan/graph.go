@@ -46,8 +46,8 @@ func RunsUsersCode(s *workpb.StagePlan) bool {
 	return slices.ContainsFunc(s.Requires, usersCode)
 }
 
-// ScanOf returns the indexes [first, end) of the fragments that a scanning stage reads, in a plan
-// with count fragments. The stage's positions start at 0 in the first one.
+// ScanOf returns the indexes [first, end) of the fragments that a scanning stage reads, in a plan with count
+// fragments. The stage's position 0 is the start of the first of these fragments.
 func ScanOf(s *workpb.StagePlan, count int) (first, end int) {
 	if s.Scan == nil {
 		return 0, count
@@ -85,7 +85,7 @@ func Collects(p *workpb.Plan, stage int) bool {
 	return reads[0].Table == "" && slices.Equal(reads[0].Stages, []uint32{uint32(stage - 1)})
 }
 
-// WithTail returns a plan in which tail replaces the stages after the first n.
+// WithTail returns a plan that has the first n stages of p, followed by tail.
 func WithTail(p *workpb.Plan, n int, tail []*workpb.StagePlan) *workpb.Plan {
 	q := Copy(p)
 	q.Stages = slices.Concat(p.Stages[:n], tail)
@@ -115,8 +115,9 @@ func SameGraph(p, q *workpb.Plan) bool {
 	})
 }
 
-// Label names a stage, from 1, for the user. One stage of a job can become several of its plan, so
-// the label has the stage's number in the plan unless the user's name for it is unique.
+// Label returns the name of a stage for the user. Stages count from 1. The planner can turn one stage of a job
+// into several stages with the same name. If the name is not unique, the label includes the stage's number in the
+// plan.
 func Label(p *workpb.Plan, stage int) string {
 	name := p.Stages[stage-1].Name
 	same := func(s *workpb.StagePlan) bool { return s.Name == name }

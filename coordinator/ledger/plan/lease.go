@@ -19,8 +19,8 @@ const (
 	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
 )
 
-// SearchesBadRecord reports whether a kind belongs to the search for a bad record, which halves a failed
-// batch until one record is left, and sets that aside.
+// SearchesBadRecord reports whether a kind of lease is part of the search for a bad record. The search halves a
+// failed batch until one record is left, and then sets that record aside.
 func SearchesBadRecord(k Kind) bool { return k == KindHalve || k == KindSetAside }
 
 // Class is how an attempt ended.
@@ -54,8 +54,8 @@ func Succeeded(c Class) bool { return c == ClassDone || c == ClassDoneWithSkips 
 // the batch: the worker lacks the input or the program.
 func OfWorker(c Class) bool { return c == ClassInputGone || c == ClassUnable }
 
-// Replaces reports whether a new failure replaces the one that a batch keeps as its cause. It does
-// if it spends an attempt, and the kept one describes only a worker.
+// Replaces reports whether a new failure replaces the failure that a batch has kept as its cause. It does if the
+// new failure spends an attempt, and the kept failure describes only a worker (see OfWorker).
 func Replaces(kept Class, spends bool) bool { return spends && OfWorker(kept) }
 
 // Fence is a workpb.Fence without its seal, as a value that can be compared.
@@ -94,8 +94,8 @@ func (r Range) Proto() *pb.Range {
 	return &pb.Range{Job: uint64(r.Job), Stage: uint32(r.Stage), From: int64(r.From), To: int64(r.To)}
 }
 
-// Kept returns a lease's range without the positions that its worker has released. It ignores a position
-// that is not inside the range.
+// Kept returns a lease's range without the positions that its worker has released. If releasedFrom is not inside
+// the range, the range is returned unchanged.
 func Kept(r *pb.Range, releasedFrom int64) *pb.Range {
 	if releasedFrom <= r.GetFrom() || releasedFrom >= r.GetTo() {
 		return r

@@ -1,9 +1,8 @@
-// Package plan has the ledger's identifiers, and the functions that read plans, leases and outcomes.
-// These are the messages of proto/; only the parts that the ledger compares or adds up are also
-// compact values. The package decides nothing, except whether a plan is valid.
+// Package plan has the ledger's identifiers, and the functions that read plans, leases and outcomes. Plans, leases
+// and outcomes are the protobuf messages of proto/. The parts that the ledger compares or adds up also exist as
+// compact Go values. The package decides nothing, except whether a plan is valid.
 //
-// A message in a fact is never changed. The state, snapshots, leases and views share it, across
-// goroutines.
+// A message in a fact is never changed. The state, snapshots, leases and views share it, across goroutines.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package plan
@@ -52,8 +51,8 @@ func Count(p *workpb.Plan) int {
 	return len(p.Fragments)
 }
 
-// Fragments yields a plan's fragments. A listed one has only the fields that cutting needs, and is
-// valid only until the next one. The sequence ends early if the list's layout is malformed.
+// Fragments yields a plan's fragments. A fragment from a file list has only the fields that cutting needs, and is
+// valid only until the next fragment is yielded. The sequence ends early if the list's layout is malformed.
 func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 	if p.FileList == nil {
 		return slices.All(p.Fragments)
@@ -81,7 +80,7 @@ func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 	}
 }
 
-// WithoutCuts returns a fragment as workers and clients get it.
+// WithoutCuts returns a fragment without its cuts, which is how workers and clients get it.
 func WithoutCuts(f *workpb.Fragment) *workpb.Fragment {
 	if len(f.Cuts) > 0 {
 		f = Copy(f)

@@ -16,7 +16,7 @@ func RepeatOf(s *workpb.StagePlan) *workpb.RepeatStep {
 	return nil
 }
 
-// IterationOf returns the step of the iteration whose rounds replace a stage's outputs, or nil.
+// IterationOf returns the repeat step of the iteration that replaces a stage's outputs in each round, or nil.
 func IterationOf(p *workpb.Plan, stage int) *workpb.RepeatStep {
 	for _, s := range p.GetStages() {
 		if r := RepeatOf(s); r != nil && (stage == int(r.Before) || within(int64(stage), int64(r.First), int64(r.Last))) {

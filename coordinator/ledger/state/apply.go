@@ -134,7 +134,7 @@ func (s *State) updateLiveJob(id uint64, do func(*Job) error) error {
 	})
 }
 
-// with and without add a name to a sorted list, and remove it.
+// with adds a name to a sorted list, and without removes a name from it.
 func with[T ~string](list []T, w T) []T {
 	i, found := slices.BinarySearch(list, w)
 	if found {
@@ -221,7 +221,7 @@ func (j *Job) planned(p *workpb.Plan) error {
 	return nil
 }
 
-// Step is how many positions one HandedOut fact reaches ahead.
+// Step returns how many positions each HandedOut fact adds.
 func (g *Stage) Step() plan.Position { return g.Width/steps + 1 }
 
 func (j *Job) handedOut(f *facts.HandedOut) error {
@@ -271,7 +271,7 @@ func (j *Job) freeEnded() {
 	j.setPlan(j.Plan) // trims the plan if the job can't run again
 }
 
-// forDisplay returns a plan without the bulk that only cutting and retries need.
+// forDisplay returns a plan without the large fields that only cutting and retries need.
 func forDisplay(p *workpb.Plan) *workpb.Plan {
 	p = plan.Copy(p)
 	p.Fragments, p.Original = slices.Clone(p.Fragments[:min(len(p.Fragments), keptFragments)]), nil

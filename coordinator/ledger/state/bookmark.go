@@ -15,7 +15,8 @@ import (
 // Incremental reports whether the job adds its result to those of its bookmark's earlier runs.
 func (j *Job) Incremental() bool { return j.Settings.Identity.GetIncremental() }
 
-// KeptByBookmark reports whether the job must not expire, because no later run reads its set-aside records.
+// KeptByBookmark reports whether the job must not expire because it has set-aside records, which no later run of
+// its bookmark will read again.
 func (j *Job) KeptByBookmark() bool {
 	return j.Incremental() && j.Phase == PhaseDone && j.Retriable() && j.SupersededBy == 0
 }
@@ -34,7 +35,7 @@ func (s *State) JobsOfBookmark(of *facts.Settings) iter.Seq[*Job] {
 	}
 }
 
-// ToContinue returns the unfinished job that a new one should retry first, or nil.
+// ToContinue returns the unfinished job that a new job with the given settings should retry first, or nil.
 func (s *State) ToContinue(by *facts.Settings) *Job {
 	for j := range s.JobsOfBookmark(by) {
 		hasProgress := j.Resumable && j.HasProgress() && !j.Uploading
@@ -54,8 +55,8 @@ func (j *Job) drop() error {
 	return nil
 }
 
-// AwaitsClient reports whether a stage's outputs are the result for a client, or the changes to the bookmark
-// that this client confirms.
+// AwaitsClient reports whether a stage's outputs wait for the client. They are either the result, or the changes
+// to the bookmark that the client has to confirm.
 func (j *Job) AwaitsClient(stage int) bool {
 	result := j.ResultStage()
 	return result > 0 && (stage == result || j.changesBookmark(stage))
@@ -65,7 +66,8 @@ func (j *Job) changesBookmark(stage int) bool {
 	return slices.Contains(j.Plan.Bookmark.GetChangeStages(), uint32(stage))
 }
 
-// readsTotals reports whether a stage follows the job's totals, and so gets all of them in each run.
+// readsTotals reports whether a stage comes after the stages that update the bookmark's totals. Such a stage gets
+// all totals in every run, not only the new rows.
 func (j *Job) readsTotals(stage int) bool {
 	d := j.Plan.Bookmark
 	return d.GetReplacesResult() && !slices.ContainsFunc(d.ChangeStages, func(n uint32) bool { return int(n) >= stage })
@@ -74,18 +76,20 @@ func (j *Job) readsTotals(stage int) bool {
 // SetAsideOnlyTotals reports whether a done job's set-aside records are rows of its totals.
 func (j *Job) SetAsideOnlyTotals() bool { return j.readsTotals(j.retryFrom(j.Stages)) }
 
-// The retry of an incremental job that is done must give the rows of the set-aside records, and no others. So the
-// stages that have set them aside forget all other outputs, and the later stages run over the new ones.
+// A retry of a done incremental job must produce rows only for the set-aside records. So the stages that set those
+// records aside forget all their other outputs, and the later stages run over the new outputs only.
 
-// RetryAdds reports whether such a retry is under way.
+// RetryAdds reports whether a done incremental job is retrying its set-aside records, and adding their rows to the
+// output.
 func (j *Job) RetryAdds() bool { return j.Incremental() && j.Before != nil }
 
-// NeedsRebuild reports whether neither such a retry nor a later run can add the job's set-aside records.
+// NeedsRebuild reports whether the job has set-aside records that neither a retry nor a later run can add to the
+// output.
 func (j *Job) NeedsRebuild() bool {
 	return j.KeptByBookmark() && !j.canAdd() && !j.SetAsideOnlyTotals()
 }
 
-// canAdd reports whether a done job allows such a retry.
+// canAdd reports whether a retry of this done job can add the rows of its set-aside records.
 func (j *Job) canAdd() bool {
 	from := j.retryFrom(j.Stages)
 	for n := 1; n < len(j.Stages); n++ {
@@ -99,7 +103,8 @@ func (j *Job) canAdd() bool {
 	return from == 1 || j.carriesAllInput(from) && !j.readsTotals(from)
 }
 
-// runsOnlyAside reports whether such a retry runs only the set-aside ranges of a stage. From is retryFrom.
+// runsOnlyAside reports whether a retry that adds rows runs only the set-aside ranges of a stage. The argument
+// from is the result of retryFrom.
 func (j *Job) runsOnlyAside(stage, from int) bool {
 	if j.IsFed(stage) && stage > from {
 		return j.runsOnlyAside(stage-1, from)
@@ -112,7 +117,7 @@ func (j *Job) runsOnlyAside(stage, from int) bool {
 
 func scansSource(s *workpb.StagePlan) bool { return plan.Scans(s) && s.Scan.GetTable().GetName() == "" }
 
-// carriesAllInput reports whether the source's records reach all later stages only through one stage.
+// carriesAllInput reports whether the source's records can reach the later stages only through the given stage.
 func (j *Job) carriesAllInput(stage int) bool {
 	bypasses := make([]bool, len(j.Stages))
 	for n := 1; n < len(j.Stages); n++ {
@@ -132,7 +137,7 @@ func (g *Stage) onlyAside() *Stage {
 	for _, x := range g.Aside.List {
 		others.Cut(x.From, x.To)
 	}
-	bare := *g // its done ranges may have been merged with set-aside ones
+	bare := *g // rebuild Done: its ranges may have been merged with set-aside ranges
 	bare.Done, bare.Dropped = cut.Spans[*workpb.Output]{}, false
 	for _, x := range others.List {
 		bare.Done.Put(x.From, x.To, nil)

@@ -57,11 +57,11 @@ func unmarshal(b []byte, m proto.Message) error {
 	return checkKnown(m.ProtoReflect())
 }
 
-// checkKnown returns ErrNewer if m has an unknown field, or if a message of package facts within it
-// has one. Ignoring the field would give this replica another state than the leader's.
+// checkKnown returns ErrNewer if m, or any message of package facts within m, has an unknown field. Ignoring the
+// field would make this replica's state differ from the leader's.
 //
-// It skips the protocol's messages. Workers and clients make those, and must not be able to make a
-// log unreadable. The state keeps them whole.
+// It doesn't check the protocol's messages. Workers and clients create those messages, and must not be able to
+// make a log unreadable. The state keeps them whole, including unknown fields.
 func checkKnown(m protoreflect.Message) (err error) {
 	if unknown := m.GetUnknown(); len(unknown) > 0 {
 		number, _, _ := protowire.ConsumeTag(unknown)

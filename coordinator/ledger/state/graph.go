@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A scan larger than smallSource bytes is handed out in steps. A new leader can then lease the
-// rest at once, without waiting for the previous leader's workers.
+// A scan larger than smallSource bytes is handed out in several steps, each with a HandedOut fact. A new leader
+// can then lease the positions beyond the last step at once, without waiting for the previous leader's workers.
 const (
 	smallSource = 1 << 30
 	steps       = 16
@@ -80,7 +80,7 @@ func RecordsOf(o *workpb.Output) plan.Position {
 	return plan.Position(min(max(o.GetRecords(), 0), 1<<38))
 }
 
-// fragmentSum is the size of the fragments before one.
+// fragmentSum is the total size of all fragments before a given fragment.
 type fragmentSum struct{ positions, bytes int64 }
 
 func fragmentSums(p *workpb.Plan) []fragmentSum {
@@ -104,8 +104,8 @@ func newScan(from, to fragmentSum) *Stage {
 	return g
 }
 
-// exchangeWeight guesses that a partitioned stage is half as much work as the stages that it
-// divides. The real size is unknown until they are done.
+// exchangeWeight estimates the weight of a partitioned stage as half the weight of the stages whose outputs it
+// divides. The real size is unknown until those stages are done.
 func (j *Job) exchangeWeight(stage int) int64 {
 	sum := int64(0)
 	for _, r := range plan.Reads(j.Plan, stage) {
@@ -196,7 +196,7 @@ func (j *Job) CheckTail(stage int, tail *workpb.Plan) error {
 	return nil
 }
 
-// replan replaces the stages after one.
+// replan replaces the stages after the given stage with the stages of tail.
 func (j *Job) replan(stage int, tail *workpb.Plan) {
 	j.setPlan(plan.WithTail(j.Plan, stage, tail.Stages))
 	j.Stages = slices.Clone(j.Stages[:stage+1])
@@ -222,7 +222,8 @@ func (j *Job) release(current int) {
 	for n := again; n < len(j.Stages); n++ {
 		for _, r := range plan.Reads(j.Plan, n) {
 			for _, from := range r.Stages {
-				read[from] = read[from] || n >= current || int(from) < again // a retry runs the later ones again
+				// A retry reruns the stages from again on, so it doesn't need their outputs.
+				read[from] = read[from] || n >= current || int(from) < again
 			}
 		}
 	}
@@ -247,8 +248,8 @@ func (j *Job) maySetAside() bool {
 	return allowsBad && !j.Consumed() && j.anyUnfinished(scansLater)
 }
 
-// ExcusesRuns reports whether the job may set any number of failed runs aside, but no other record. That
-// holds if it has runs, and the user has set no limit.
+// ExcusesRuns reports whether the job may set aside any number of failed runs, but no other records. This is the
+// case if the job has runs, and the user has set no limit on bad records.
 func (j *Job) ExcusesRuns() bool {
 	hasRuns := func(s *workpb.StagePlan) bool { return s.Runs != nil }
 	return j.MaxBad().None() && j.Settings.Limits.GetMaxBad() == nil && slices.ContainsFunc(j.Plan.GetStages(), hasRuns)

@@ -7,8 +7,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A holder is a worker that keeps its keyed outputs on its own disk. A lost output is never computed again,
-// because readers derive the bounds of their partitions from all outputs. The whole job starts again.
+// A holder is a worker that keeps its keyed outputs on its own disk. A single lost output is never recomputed,
+// because readers derive the bounds of their partitions from all outputs. Instead, the whole job starts again.
 
 // MayHold reports whether a stage's outputs may stay on their workers. A client and a commit read only from the store.
 func (j *Job) MayHold(stage int) bool {
@@ -23,8 +23,9 @@ func (j *Job) MayHold(stage int) bool {
 	return stage < len(j.Stages)-1 && j.usesHolders()
 }
 
-// usesHolders reports whether the job's keyed outputs may stay on their workers. The job must be free to start
-// again, and does so only once. An iteration would lose all of its rounds.
+// usesHolders reports whether the job's keyed outputs may stay on their workers. The job must be able to start
+// again, which it can do only once. Iterations don't use holders, because a restart would lose all of their
+// rounds.
 func (j *Job) usesHolders() bool {
 	firstRun := j.LostHolder == "" && j.Before == nil
 	if !j.Settings.Restartable || !firstRun || j.Phase != PhaseRunning {
@@ -40,7 +41,7 @@ func (j *Job) HasHolders() bool {
 	return slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g.Held })
 }
 
-// Holders returns the workers that have such outputs.
+// Holders returns the workers that hold outputs which the job still needs.
 func (j *Job) Holders() map[plan.WorkerID]bool {
 	holders := map[plan.WorkerID]bool{}
 	for _, g := range j.Stages {
@@ -53,8 +54,9 @@ func (j *Job) Holders() map[plan.WorkerID]bool {
 	return holders
 }
 
-// MayLoseResult reports whether the loss of a holder could discard the result so far, so that no client may get it yet.
-// Every keyed output, also that of a merge, exists before the result's first batch.
+// MayLoseResult reports whether losing a holder could still discard the result so far. No client may read the
+// result until this is false. All keyed outputs, including the outputs of merges, exist before the result's first
+// batch.
 func (j *Job) MayLoseResult() bool {
 	return j.HasHolders() || j.usesHolders() && j.Result().Done.Size == 0
 }

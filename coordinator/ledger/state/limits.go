@@ -10,7 +10,8 @@ func (j *Job) StepLimits() jobspec.StepLimits {
 	return append(jobspec.AllLimits(&pb.JobSpec{Limits: j.Settings.Limits}), j.Settings.StepLimits...)
 }
 
-// MaxAttempts is Settings.max_attempts for batches with these limits. A stream's batches are not those of a step.
+// MaxAttempts returns the value of Settings.max_attempts for batches with these limits. A stream's batches ignore
+// the limits of its steps.
 func (j *Job) MaxAttempts(limits *pb.StepLimits) uint32 {
 	if limits.Retries == nil || j.Settings.Stream {
 		return j.Settings.MaxAttempts

@@ -7,8 +7,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stage is open while its batches may run. That follows from the plan and the complete stages, so
-// every leader finds the same open stages. An open stage stays open until it is complete.
+// A stage is open while its batches may run. Which stages are open depends only on the plan and on which stages
+// are complete, so every leader finds the same open stages. An open stage stays open until it is complete.
 
 // lookAhead is how many stages, from the first incomplete one, may be open. It bounds the work for
 // each lease, and the outputs that wait in the store for their readers.
@@ -35,7 +35,7 @@ func (j *Job) IsOpen(stage int) bool {
 	return stage == first || stage > first && j.opensBeside(first, stage)
 }
 
-// opensBeside reports whether a stage after the first incomplete one is open.
+// opensBeside reports whether a later stage is open at the same time as first, the first incomplete stage.
 func (j *Job) opensBeside(first, stage int) bool {
 	switch {
 	case stage >= first+lookAhead, j.Stages[stage].Complete():
@@ -62,13 +62,13 @@ func (j *Job) runsAlone(stage int) bool {
 		return true
 	case s.Feeds: // only its pipeline runs beside it
 		return true
-	default: // side effects keep the plan's order, and loaded models keep their slots
+	default: // user code runs alone, to order side effects and keep models loaded
 		return plan.RunsUsersCode(s) || plan.OverRecords(s)
 	}
 }
 
-// waitsFor reports whether a stage must follow an earlier one. The readers of a mergeable stage take
-// turns, because a merge for one of them would replace the inputs of the other.
+// waitsFor reports whether a stage must wait for an earlier stage. The readers of a mergeable stage run one after
+// another, because a merge for one reader would replace the inputs of the other.
 func (j *Job) waitsFor(stage, earlier int) bool {
 	if j.runsAlone(earlier) {
 		return true

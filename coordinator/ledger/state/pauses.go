@@ -18,8 +18,8 @@ func (p Pauses) Until(at plan.Time) plan.Duration {
 	return p.Past + max(at.Sub(p.Since), 0)
 }
 
-// worked notes that a batch has finished. Running batches finish during a pause, so the pause
-// counts from the last of them.
+// worked notes that a batch has finished. Running batches still finish during a pause, so the paused time counts
+// from the end of the last batch.
 func (p *Pauses) worked(at plan.Time) {
 	if p.Since != 0 {
 		p.Since = max(p.Since, at)

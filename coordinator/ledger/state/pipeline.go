@@ -6,9 +6,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// The stages of a pipeline run at the same time. Each output of a producer moves into the queue of its consumer as
-// soon as all earlier outputs have, and its records become the consumer's next positions. So a position never
-// changes its record. The records that a retry recovers get new positions at the end, and no other call is repeated.
+// The stages of a pipeline run at the same time. A producer's outputs move into its consumer's queue in order,
+// each as soon as all earlier outputs have moved. Their records become the consumer's next positions. So a
+// position always refers to the same record. Records that a retry recovers get new positions at the end, and no
+// other call is repeated.
 
 // Feeds reports whether a stage is the producer of the next one.
 func (j *Job) Feeds(stage int) bool { return stage > 0 && j.StagePlan(stage).Feeds }
@@ -27,7 +28,8 @@ func (j *Job) PipelineEnd(stage int) int {
 	return stage
 }
 
-// flow follows a finished range of a stage in a pipeline. Front is the stage's front before that range.
+// flow updates the queues of a pipeline after one of its stages has finished a range. The argument front is the
+// stage's Front before that range was finished.
 func (j *Job) flow(r plan.Range, front plan.Position) {
 	g := j.Stages[r.Stage]
 	j.dequeue(g, front, g.Front)
@@ -60,8 +62,8 @@ func (j *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
 	consumer.HandedOut = consumer.Width
 }
 
-// dequeue drops the inputs that end after one position, and up to another. It keeps those that a retry of dead
-// letters needs.
+// dequeue removes the queued inputs whose end lies in (from, to]. It keeps the inputs that a retry of dead letters
+// needs.
 func (j *Job) dequeue(g *Stage, from, to plan.Position) {
 	for i := g.Queue.After(from); i < len(g.Queue.List) && g.Queue.List[i].To <= to; {
 		if x := g.Queue.List[i]; g.Aside.Overlaps(x.From, x.To) {
@@ -73,11 +75,11 @@ func (j *Job) dequeue(g *Stage, from, to plan.Position) {
 	}
 }
 
-// Queued estimates the records in a stage's queue that wait for its front.
+// Queued estimates how many records in a stage's queue lie beyond its Front.
 func (g *Stage) Queued() plan.Position { return min(g.Width-g.Front, g.Queue.Size) }
 
-// Spent returns the outputs that the job's latest RangeDone has dropped from a pipeline. It leaves out those that the
-// job needs again if its retry of dead letters fails.
+// Spent returns the outputs that the job's latest RangeDone has dropped from a pipeline. It omits outputs that the
+// job would need again if its retry of dead letters failed.
 func (j *Job) Spent() []Span {
 	return slices.DeleteFunc(slices.Clone(j.spent), func(x Span) bool { return queues(j.Before.stages(), x.Value.GetObject()) })
 }
@@ -99,7 +101,7 @@ func (j *Job) cutOff(stage int) {
 	}
 }
 
-// ExpectedWidth estimates the width that a stage has in the end.
+// ExpectedWidth estimates the final width of a stage.
 func (j *Job) ExpectedWidth(stage int) float64 {
 	g := j.Stages[stage]
 	if !g.Growing || g.Width == 0 {

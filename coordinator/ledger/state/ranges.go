@@ -82,8 +82,8 @@ func (s *State) stageOf(r plan.Range) *Stage {
 	return g
 }
 
-// Holds reports whether an object is the output of a done range. That includes outputs from before
-// a retry, which count again if the retry fails, and those of a suspended retry.
+// Holds reports whether an object is the output of a done range. This includes the outputs from before a retry,
+// which count again if the retry fails. It also includes the outputs of a suspended retry.
 func (s *State) Holds(r plan.Range, object string) bool {
 	if g := s.stageOf(r); g != nil && g.holds(r.From, object) {
 		return true
@@ -132,7 +132,7 @@ func (g *Stage) isMerged(from, to plan.Position) bool {
 	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
 }
 
-// rangeDone applies a fact. Basis is the number of facts with this one.
+// rangeDone applies a RangeDone fact. The argument basis is the number of facts up to and including this one.
 func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	r := plan.RangeOf(f.Range)
 	g, err := j.stage(r)
@@ -216,7 +216,7 @@ func (g *Stage) add(out *workpb.Output) (from plan.Position) {
 	return from
 }
 
-// advance follows the end of a stage. It drops unneeded outputs, and updates the job's phase.
+// advance is called when a stage has ended. It drops unneeded outputs, and updates the job's phase.
 func (j *Job) advance(at plan.Time) {
 	j.countRecords()
 	current, g := j.Current()
@@ -255,7 +255,8 @@ const FullPile = 1 << 20
 // mayGrow reports whether an output is an inline pile that is not full.
 func mayGrow(o *workpb.Output) bool { return o.Object == "" && len(o.Data) < FullPile }
 
-// join joins the ranges i and i+1 if they touch, and one has no output or both have small ones.
+// join joins the ranges i and i+1 if they are adjacent, and either one of them has no output or both have small
+// outputs.
 func (g *Stage) join(i int) {
 	list := g.Done.List
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
@@ -318,7 +319,7 @@ func (g *Stage) dropOutputs() {
 	g.Done, g.Bytes = done, 0
 }
 
-// merged replaces the outputs of neighbours by one.
+// merged replaces the outputs of the neighbouring ranges in r with a single output.
 func (g *Stage) merged(r plan.Range, out *workpb.Output) error {
 	if !g.tiles(r.From, r.To) {
 		return fmt.Errorf("outputs of stage %d of job %d are merged that are not there", r.Stage, r.Job)
@@ -399,7 +400,8 @@ func (j *Job) rangeStarted(f *facts.RangeStarted) error {
 	return nil
 }
 
-// notRepeated corrects Repeats for a batch that is given up. Calls count only once they are repeated.
+// notRepeated decrements Repeats when a batch is given up, because its last failure is not retried. Failed calls
+// need no correction, because they are counted only when they are retried.
 func (j *Job) notRepeated(r plan.Range) {
 	g, err := j.stage(r)
 	if err != nil {
@@ -465,8 +467,8 @@ func (j *Job) Inline(r plan.Range) []byte {
 	return nil
 }
 
-// pile returns the span with a range's inline output, or nil. Neighbours without output may have
-// joined the range since.
+// pile returns the span that holds a range's inline output, or nil. The span may be wider than the range, because
+// neighbours without output may have been joined to it.
 func (j *Job) pile(r plan.Range) (*Span, error) {
 	g, err := &j.Letters, error(nil)
 	if r.Stage != LetterStage {
@@ -500,7 +502,8 @@ func (j *Job) resultRead(f *facts.ResultRead) error {
 	return nil
 }
 
-// pileUp joins the small outputs in a range that the client has read, and the output before it.
+// pileUp joins the small outputs in a range that the client has read, together with the output just before that
+// range.
 func (g *Stage) pileUp(from, to plan.Position) {
 	g.Apart = false
 	for i := g.Done.After(from - 1); i+1 < len(g.Done.List) && g.Done.List[i+1].To <= to; {

@@ -6,15 +6,15 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// Release ends a job for good, and forgets its finished batches. Its dead letters stay. It is no fact: only the
-// last snapshot of a stopped coordinator may have a released job.
+// Release ends a job for good, and forgets its finished batches. The job's dead letters stay. Release is not a
+// logged fact, so a released job may appear only in the last snapshot of a stopped coordinator.
 func (j *Job) Release(keepsResult bool) {
 	j.Resumable = false
 	if !j.Phase.Over() {
 		j.end(PhaseCancelled, j.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})
 	}
 	j.Before, j.Suspended = nil, nil
-	if j.Gone.Size == j.Letters.Width { // all were retried, and their errors may quote variables
+	if j.Gone.Size == j.Letters.Width { // all letters were retried; drop their errors, which may quote variables
 		j.Letters, j.Broken, j.Gone = Stage{}, cut.Set{}, cut.Set{}
 	}
 	for i, g := range j.Stages {
@@ -24,7 +24,7 @@ func (j *Job) Release(keepsResult bool) {
 		}
 	}
 	if g := j.Result(); g != nil && !keepsResult {
-		j.Read, j.ReadOutputs = g.Front, max(j.ReadOutputs, 1) // a reader gets an error, and not an empty result
+		j.Read, j.ReadOutputs = g.Front, max(j.ReadOutputs, 1) // so that a reader gets an error, not an empty result
 	}
 	j.setPlan(j.Plan)
 }

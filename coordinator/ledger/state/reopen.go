@@ -18,12 +18,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Before is a done job's state before a retry of its dead letters, or the state of that retry when it failed.
+// Before is a saved state of a job. It holds either a done job's state before a retry of its dead letters, or the
+// progress of such a retry at the time it failed.
 type Before struct {
 	Plan   *workpb.Plan
 	Stages []*Stage
 	Gone   cut.Set
-	Width  plan.Position // of the dead letters
+	Width  plan.Position // the number of dead letters
 	Breaks []*pb.Failure
 	Ended  plan.Time
 	Rested plan.Duration
@@ -81,7 +82,7 @@ func (j *Job) Repair() workpb.Repair {
 	return workpb.Repair_REPAIR_ADD
 }
 
-// recordCommit updates Commits when the job gets done.
+// recordCommit updates Commits when the job becomes done.
 func (j *Job) recordCommit() {
 	commits := j.Incremental() || slices.ContainsFunc(j.Plan.Stages, (*workpb.StagePlan).GetCommits)
 	if !j.Retriable() || !commits {
@@ -107,8 +108,8 @@ func (j *Job) SourceBatches() (n int64) {
 	return n
 }
 
-// HasProgress reports whether an ended job has finished batches that a retry keeps. Otherwise a retry plans it again.
-// Holders delete their outputs when the job ends.
+// HasProgress reports whether an ended job has finished batches that a retry can keep. If not, a retry plans the
+// job again. Outputs on holders don't count, because holders delete them when the job ends.
 func (j *Job) HasProgress() bool {
 	if j.Settings.Stream { // it may have written results before its first checkpoint
 		return j.Plan != nil
@@ -117,7 +118,7 @@ func (j *Job) HasProgress() bool {
 	return j.SourceBatches() > 0 && !noRunSucceeded && !j.HasHolders()
 }
 
-// Sending reports whether the job's result is complete, and only its send is unfinished.
+// Sending reports whether the job's result is complete, and only sending it to the sink is unfinished.
 func (j *Job) Sending() bool {
 	n, unfinished := j.Current()
 	lacksRuns := j.failedBy(note.RunsMissing) || j.failedBy(note.NoRunSucceeded)
@@ -138,9 +139,9 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	}
 	j.revise(f.Revision)
 	committed, interrupted := false, j.Fault.GetInterrupted()
-	hasProgress, sending := j.HasProgress(), j.Sending() // both depend on the fault
+	hasProgress, sending := j.HasProgress(), j.Sending() // call these now: both depend on the fault, which is cleared below
 	switch retry := j.Suspended; {
-	case retry != nil && !f.DiscardFailedRetry: // its staging area stays, and so does RetryNumber
+	case retry != nil && !f.DiscardFailedRetry: // resume the failed retry, with the same staging area and RetryNumber
 		j.Before = j.progress()
 		j.Plan, j.Stages, j.Gone, j.Breaks = retry.Plan, retry.Stages, retry.Gone, retry.Breaks
 	case j.Phase == PhaseDone:
@@ -159,14 +160,14 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	if !hasProgress && j.Before == nil {
 		j.Skips, j.Breaks, j.Gone = nil, nil, cut.Set{}
 		j.Gone.Add(0, j.Letters.Width) // the new run reports its bad records again
-		if !interrupted {              // then no worker has cleaned up, and the same staging area serves again
+		if !interrupted {              // after an interruption nothing was cleaned up, so the staging area is reused
 			j.Replanned++
 		}
 		j.setPlan(nil)
 		j.Phase, j.Fragments, j.Stages = PhasePlanning, 0, []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
 	}
-	if j.Retriable() && (committed || !j.RetryAdds()) { // an unfinished retry that adds must not run a stage in full
+	if j.Retriable() && (committed || !j.RetryAdds()) { // an unfinished retry that adds rows must not rerun a whole stage
 		j.undoSetAside(committed)
 	}
 	for n, g := range j.Stages {
@@ -177,8 +178,8 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	return nil
 }
 
-// revise applies the changes of a retry. Workers take variables and modules from the spec, so only the
-// retries of calls must reach the plan.
+// revise applies the changes of a retry. Workers take variables and modules from the spec, so the only change that
+// must be copied into the plan is the number of retries for calls.
 func (j *Job) revise(r *facts.Revision) {
 	if r == nil {
 		return
@@ -208,14 +209,14 @@ func (j *Job) withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
 	return p
 }
 
-// supersede marks the jobs whose retries are stale, now that a job has committed. The mark outlasts that
-// job. Repairs means that it has only completed its earlier output.
+// supersede is called when the job by has committed. It marks the other jobs whose retries are now stale. The mark
+// stays after by is forgotten. The flag repairs means that by has only completed its earlier output.
 func (s *State) supersede(by *Job, repairs bool) {
 	if by.Settings.Identity.GetOutput() == 0 && !by.Incremental() {
 		return
 	}
 	for _, j := range s.Jobs {
-		if j.Settings.User != by.Settings.User && j.Settings.Identity.GetBookmark() != 0 { // each user has their own names
+		if j.Settings.User != by.Settings.User && j.Settings.Identity.GetBookmark() != 0 { // bookmark names are per user
 			continue
 		}
 		later := by.ID > j.ID && !repairs
@@ -233,8 +234,9 @@ func (j *Job) LostOnlyAttempt() bool {
 	})
 }
 
-// retryFrom returns the first stage that a retry of dead letters runs. That is stage 1, unless the first
-// records that were set aside are those of a stage over records: its other calls must not be repeated.
+// retryFrom returns the first stage that a retry of dead letters runs. This is normally stage 1. But if the first
+// stage with set-aside records is a stage over records, the retry starts there, so that the stage's successful
+// calls are not repeated.
 func (j *Job) retryFrom(stages []*Stage) int {
 	for n, end := 1, min(len(stages), j.firstVarying()); n < end; n++ {
 		if stages[n].Aside.Size == 0 {
@@ -256,7 +258,8 @@ func (j *Job) RedoesStage(stage int) bool {
 	return redoes(j.Plan, stage, j.retryFrom(j.Before.Stages))
 }
 
-// redoes reports whether a retry of dead letters that starts at the stage from runs a stage in full.
+// redoes reports whether a retry of dead letters reruns all of a stage. The argument from is the first stage that
+// the retry runs.
 func redoes(p *workpb.Plan, stage, from int) bool {
 	for stage > from && p.Stages[stage-2].Feeds {
 		stage--
@@ -264,8 +267,9 @@ func redoes(p *workpb.Plan, stage, from int) bool {
 	return stage > from && !reusable(p.Stages[stage-1])
 }
 
-// RedoneCalls returns the last stage over records whose finished calls the running or next retry of dead letters
-// repeats, or 0. OnlyGrows means that it gets the same records as before, and those of the retried ranges.
+// RedoneCalls returns the last stage over records whose finished calls are repeated by the running or next retry
+// of dead letters, or 0 if there is none. The result onlyGrows means that the stage gets the same records as
+// before, plus the records of the retried ranges.
 func (j *Job) RedoneCalls() (stage int, onlyGrows bool) {
 	p, stages := j.Plan, j.Stages
 	if j.Before != nil {
@@ -297,7 +301,7 @@ func (j *Job) undoSetAside(committed bool) {
 			j.Stages[n], old[n] = old[n].onlyAside(), &Stage{}
 		case n < from:
 			j.Stages[n], old[n] = old[n].undo(false), &Stage{}
-		case j.RetryAdds() && plan.OverRecords(s) && !j.readsTotals(n): // it won't see the records again that it has marked as bad
+		case j.RetryAdds() && plan.OverRecords(s) && !j.readsTotals(n): // keep its bad records, which it won't see again
 			g := j.Stages[n]
 			g.Sum, g.Letters = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}, old[n].Letters
 			g.Letters.List, old[n] = slices.Clone(g.Letters.List), &Stage{}
@@ -356,7 +360,7 @@ func (j *Job) restore() {
 	j.Rested, j.Pauses = b.Rested+j.Ended.Sub(b.Ended), b.Pauses
 	j.Stages = b.Stages
 	j.Gone.List = slices.Clone(j.Gone.List)
-	j.Gone.Add(b.Width, j.Letters.Width) // the retry set these aside again
+	j.Gone.Add(b.Width, j.Letters.Width) // these letters were created by the undone retry
 }
 
 // HasEarlierResult reports whether the job is done only because its latest retry was undone.
@@ -386,8 +390,8 @@ func (j *Job) PublicState() pb.JobState {
 // Began is when a job was submitted, or last reopened.
 func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
 
-// SamePlan reports whether a new plan has the job's source and stages. It removes files from p that were added
-// since. For a file list, the planner has done that.
+// SamePlan reports whether a new plan p has the same source and stages as the job's plan. It removes from p the
+// files that were added since the job was first planned. For a file list, the planner has already removed them.
 func (j *Job) SamePlan(p *workpb.Plan) bool {
 	if list := j.Plan.FileList; list != nil {
 		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && plan.SameGraph(j.Plan, p)
@@ -403,8 +407,9 @@ func (j *Job) SamePlan(p *workpb.Plan) bool {
 	return len(had) == 0 && plan.SameGraph(j.Plan, p)
 }
 
-// sameFile compares a fragment with its earlier version. The planner of an incremental job knows a file by its
-// content, so that file may have been renamed. The file of a failed run may have been corrected, which its worker checks.
+// sameFile reports whether a fragment is the same file as its earlier version. The planner of an incremental job
+// identifies a file by its content, so the file may have been renamed. The file of a failed run may have been
+// corrected; the worker checks that case.
 func (j *Job) sameFile(now, before *workpb.Fragment) bool {
 	if j.Incremental() {
 		now = plan.Copy(now)
@@ -418,8 +423,8 @@ func (j *Job) sameFile(now, before *workpb.Fragment) bool {
 // LettersDropped reports whether the job had dead letters, and all of them were dropped.
 func (j *Job) LettersDropped() bool { return j.Letters.Width > 0 && len(j.Letters.Done.List) == 0 }
 
-// dropLetters forgets all dead letters. Their numbers are not reused, because a pile of them may
-// still be being packed.
+// dropLetters forgets all dead letters. Their numbers are not reused, because a pack of some letters may still be
+// in progress.
 func (j *Job) dropLetters() error {
 	n := j.Letters.Width
 	j.Letters, j.Broken, j.Gone, j.Suspended = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}, nil

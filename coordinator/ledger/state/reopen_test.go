@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A worker that missed its acknowledgement must not delete an output that a failed retry restores.
+// A worker that missed its acknowledgement must not delete an output that the job needs again if its retry fails.
 func TestRetryKeepsEarlierResults(t *testing.T) {
 	const object = "result"
 	stageWith := func(object string) *Stage {

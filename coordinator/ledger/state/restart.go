@@ -9,8 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// MayRestart reports whether the job can start again with wider column types, now or in a later
-// stage. It can do so once, in a scanning stage, and only if no client keeps rows of it.
+// MayRestart reports whether the job can start again with wider column types, now or in a later stage. A job can
+// restart only once, only from a scanning stage, and only if no client has received rows that it can't discard.
 func (j *Job) MayRestart() bool {
 	firstRun := j.RestartedBy == nil && j.Before == nil // a retry of dead letters must keep its result's types
 	if !j.Settings.Restartable || !firstRun || j.Phase != PhaseRunning {

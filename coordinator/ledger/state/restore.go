@@ -49,8 +49,8 @@ func pausesFrom(m *facts.Pauses) Pauses {
 	return Pauses{Past: plan.Duration(m.GetPast()), Since: plan.Time(m.GetSince())}
 }
 
-// restorer converts the parts of a snapshot that can be malformed. If one is, it sets err, and its
-// results must not be used.
+// restorer converts the parts of a snapshot that can be malformed. If a part is malformed, restorer sets err, and
+// its results must not be used.
 type restorer struct{ err error }
 
 func (r *restorer) job(m *facts.Job) *Job {

@@ -8,15 +8,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows.
-// A range means other work in each round. Job.Basis therefore rises, and voids the earlier leases.
+// All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows. The same
+// range therefore means different work in each round. So each round raises Job.Basis, which voids the earlier
+// leases.
 
 // Round returns the number of an iteration's current round, from 1. Each round ends with one batch.
 func (j *Job) Round(step *workpb.RepeatStep) uint32 {
 	return uint32(j.Stages[step.Last].PastRounds.Batches) + 1
 }
 
-// nextRound makes a round's result the state, and its stages new.
+// nextRound starts the next round of an iteration. The finished round's result becomes the new round's input, and
+// the round's stages are reset.
 func (j *Job) nextRound(step *workpb.RepeatStep, basis uint64) {
 	old := j.Stages
 	before, after := old[step.Before], old[step.After]
@@ -35,7 +37,7 @@ func (j *Job) nextRound(step *workpb.RepeatStep, basis uint64) {
 	}
 }
 
-// Counts are the sums of a stage's fields of the same names, over several rounds.
+// Counts holds the sums, over several rounds, of the Stage fields with the same names.
 type Counts struct {
 	Sum, AsideSum   *pb.Counters
 	Batches, Merges int64

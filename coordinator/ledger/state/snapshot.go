@@ -182,7 +182,7 @@ func boundsOf[T any](s cut.Spans[T]) []int64 {
 	return bounds
 }
 
-// convert returns a new list with f of each item.
+// convert returns a new list with f applied to each item.
 func convert[From, To any](list []From, f func(From) To) []To {
 	if len(list) == 0 {
 		return nil

@@ -22,7 +22,7 @@ var unstored = []string{"State.jobs", "State.keys", "Job.planBytes", "Job.releas
 
 // If this test fails for a new field, add the field to snapshot.proto, snapshot.go and restore.go.
 func TestASnapshotStoresEveryField(t *testing.T) {
-	for seed := range uint64(20) { // enough to notice two flags that are mixed up
+	for seed := range uint64(20) { // enough seeds to notice two swapped flags
 		want := New()
 		fill(t, rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(want).Elem())
 		got, err := Restore(want.Snapshot())

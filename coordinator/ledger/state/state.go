@@ -19,16 +19,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// State is the result of all facts so far. A snapshot stores every exported field of it, and of the
-// types within it: see snapshot.go and restore.go.
+// State is the result of all facts so far. A snapshot stores every exported field of State and of the types within
+// it: see snapshot.go and restore.go.
 type State struct {
 	Facts   uint64 // the number of facts applied
 	Terms   []Term // the latest terms, ascending
 	LastJob plan.JobID
 	Jobs    []*Job // sorted by ID
-	Keys    []*Key // of submissions, sorted by job
-	// Cordoned workers get no new leases. Workers have attached, and may return with leases. Both
-	// lists are sorted.
+	Keys    []*Key // submission keys, sorted by job
+	// Cordoned lists the workers that get no new leases. Workers lists the workers that have attached, and may
+	// return with leases. Both lists are sorted.
 	Cordoned, Workers []plan.WorkerID
 	// Banned are the names of certificates and tokens that coordinators refuse, sorted.
 	Banned []string
@@ -61,8 +61,8 @@ type Key struct {
 	Name string
 	User string
 	Job  plan.JobID
-	Gone plan.Time // when the job was forgotten; 0 before
-	// Temporary: the client made up the key, only to repeat its call.
+	Gone plan.Time // when the job was forgotten; 0 until then
+	// Temporary: the client generated the key itself, only so that it can safely repeat its call.
 	Temporary bool
 	// Identity and Complete describe the job once it is forgotten. A temporary key keeps no identity.
 	Identity *workpb.JobIdentity
@@ -102,15 +102,16 @@ type Job struct {
 	Reopened    plan.Time   // when it was last retried; 0 for never
 	Again       int         // how often it was retried after it was done
 	Replanned   int         // how often it was retried before any batch had finished
-	RestartedBy *pb.Failure // has the wider column types of its restart; nil without a restart
-	LostHolder  string      // the worker whose outputs were lost, so that the job has started again; may be empty
-	// RestartedAt has the snapshots of the plan before a restart. The next plan keeps them.
+	RestartedBy *pb.Failure // the failure that asked for wider column types; nil without a restart
+	LostHolder  string      // the worker whose lost outputs made the job start again; may be empty
+	// RestartedAt has the table snapshots that the plan used before a restart. The next plan uses the same
+	// snapshots.
 	RestartedAt []*workpb.LakeSnapshot
 	Resumable   bool   // it failed or was cancelled, and has kept what a retry needs
 	Numbered    uint32 // the highest batch number when it failed, was cancelled or started again
-	// EarlierRetries is Retries at the last retry.
+	// EarlierRetries is the value of Retries when the job was last reopened.
 	EarlierRetries int64
-	// Rested is the total time between the job's ends and its retries.
+	// Rested is the total time that the job has spent ended, waiting for a retry.
 	Rested plan.Duration
 	// Pauses is the time that the job has spent paused.
 	Pauses    Pauses
@@ -123,14 +124,15 @@ type Job struct {
 	Fragments int           // the plan's original number of fragments
 	Stages    []*Stage      // planning, then those of the plan
 	Retries   int64         // attempts that failed, and were or will be tried again
-	Repeats   int64         // Retries for display: it counts each call, and omits an item's last failure
+	Repeats   int64         // like Retries, for display: counts each call, but not an item's last failure
 	Skips     []*pb.Failure // workers' reports on the first unreadable records
 	Breaks    []*pb.Failure // reports on the first records that failed a stage
-	// Letters holds the dead letters, numbered by position. Broken marks the letters that failed a
-	// stage. Gone marks the letters that were retried since.
+	// Letters holds the dead letters, numbered by position. Broken marks the letters whose records made a stage
+	// fail. Gone marks the letters that have since been retried.
 	Letters      Stage
 	Broken, Gone cut.Set
-	// Commits are the commits whose results the output holds, if a retry may have to repair it.
+	// Commits lists the commits whose results are in the output. It is set only if a retry may have to repair the
+	// output.
 	Commits []*workpb.Commit
 	// Before is set while dead letters are being retried.
 	Before *Before
@@ -146,7 +148,7 @@ type Job struct {
 	// Crashes counts the crashes of workers on which a batch of the job ran alone. A retry of the job
 	// resets it, and so does a stream's checkpoint.
 	Crashes uint32
-	// Reading: a client reads the result, the dead letters or the logs now. LastRead is when that
+	// Reading: a client is currently reading the result, the dead letters or the logs. LastRead is when Reading
 	// last changed; 0 for never.
 	Reading  bool
 	LastRead plan.Time
@@ -158,7 +160,8 @@ type Job struct {
 
 // Stage is the durable progress of a stage. Each position is done, leased or free.
 type Stage struct {
-	// Width is the number of positions: the extents of its fragments, its partitions, or 1.
+	// Width is the number of positions: the total extent of the stage's fragments, the number of its partitions,
+	// or 1.
 	Width plan.Position
 	// Weight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage.
 	Weight int64
@@ -181,10 +184,10 @@ type Stage struct {
 	Failed cut.Spans[Failure]
 	// Started holds the leases of batches that may run only once, until their outcome is logged.
 	Started cut.Spans[*facts.RangeStarted]
-	// Front is the end of the finished prefix. Records counts that prefix's output.
+	// Front is the end of the finished prefix. Records counts the output records of that prefix.
 	Front   plan.Position
 	Records int64
-	// Bytes of the outputs of Done.
+	// Bytes is the total size of the outputs in Done.
 	Bytes int64
 	// Most caps the batch size after a batch ran out of memory; 0 is no cap. Largest is the size of
 	// the largest finished batch.
@@ -196,13 +199,13 @@ type Stage struct {
 	// Letters marks the job's dead letters that come from this stage.
 	Letters cut.Set
 
-	Sum     *pb.Counters // of winning attempts; facts change Sum and AsideSum in place
+	Sum     *pb.Counters // the sum over winning attempts; facts change Sum and AsideSum in place
 	Batches int64
 	Merges  int64
 	Elapsed plan.Duration
-	// EarlierBatches is Batches at the job's last retry.
+	// EarlierBatches is the value of Batches at the job's last retry.
 	EarlierBatches int64
-	// PastRounds counts the earlier rounds of an iteration. The other counts are those of the current round.
+	// PastRounds has the counts of an iteration's earlier rounds. The other counts cover only the current round.
 	PastRounds Counts
 }
 
@@ -211,12 +214,12 @@ type Span = cut.Span[*workpb.Output]
 
 // Failure is the history of a failed range.
 type Failure struct {
-	Spent    uint32       // attempts
-	Reported []plan.Fence // the spent and the postponing attempts that workers reported
+	Spent    uint32       // the number of attempts used
+	Reported []plan.Fence // reported attempts that were spent or postponed a retry
 	Class    plan.Class
 	Detail   *pb.Failure // the first error that had any detail, unless plan.Replaces applies
 	Isolated bool        // its worker crashed, so its next attempt runs alone
-	Calls    uint32      // attempts in which its only record failed in all calls
+	Calls    uint32      // attempts in which every call for its only record failed
 	// Postponed is the latest retry that its only record has waited for, or nil.
 	Postponed *workpb.PostponedRetry
 }
@@ -276,8 +279,8 @@ func (j *Job) mayRun() bool { return !j.Phase.Over() || j.Resumable || j.Retriab
 // Planned is about how much memory the job's plan takes, in bytes.
 func (j *Job) Planned() int64 { return j.planBytes }
 
-// setPlan replaces the job's plan. It may be nil. A job that can't run again keeps only the part
-// for display.
+// setPlan replaces the job's plan. The plan may be nil. A job that can't run again keeps only the part of the plan
+// that is needed for display.
 func (j *Job) setPlan(p *workpb.Plan) {
 	if p != nil && !j.mayRun() {
 		p = forDisplay(p)
@@ -360,8 +363,8 @@ func (j *Job) Keeps() (result, letters bool) {
 	return j.Resumable || j.Suspended != nil || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
-// keepsScans reports whether a done job keeps the outputs of its scans, which a retry of its dead
-// letters reads, or combines with the new ones.
+// keepsScans reports whether a done job keeps the outputs of its scans. A retry of its dead letters may need to
+// read these outputs, or to combine them with new outputs.
 func (j *Job) keepsScans() bool {
 	if j.Phase != PhaseDone || !j.Retriable() {
 		return false
@@ -374,7 +377,7 @@ func (j *Job) keepsOutputs(stage int) bool {
 	switch {
 	case j.Stages[stage].Dropped:
 		return false
-	case !j.Phase.Over() || j.Resumable || j.Checkpoint() != nil: // the job, a retry or a successor goes on from them
+	case !j.Phase.Over() || j.Resumable || j.Checkpoint() != nil: // the job, a retry or a successor continues from them
 		return true
 	case j.Phase == PhaseDone && j.AwaitsClient(stage):
 		return true

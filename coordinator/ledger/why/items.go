@@ -15,8 +15,8 @@ type Items struct {
 	Done, Total int64
 }
 
-// CountItems counts the input of a job's finished batches. The layout is that of the first stage, or
-// nil unless that stage is running.
+// CountItems counts the input of a job's finished batches. The argument is the first stage's layout, or nil if
+// that stage is not running.
 func (v *Job) CountItems(layout *cut.Layout) Items {
 	items := Items{Unit: protocol.UnitRecord, Done: v.Stats.Counters.RecordsIn}
 	if v.Plan == nil || v.Plan.Stages[0].Scan != nil || v.Plan.Stages[0].Cut.GetSerial() {

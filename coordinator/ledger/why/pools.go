@@ -30,7 +30,8 @@ func PoolState(p *pb.Pool) Reason {
 	return Reason{Kind: Pool, Name: fmt.Sprintf("pool `%s` %s", p.Name, state)}
 }
 
-// PoolUnfit describes a pool whose new workers could not run a batch, for a reason of a worker.
+// PoolUnfit describes a pool whose new workers could not run a batch. The reason r applies to a single such
+// worker.
 func PoolUnfit(name string, r Reason) Reason {
 	_, phrase := r.phrases()
 	if r.Kind == Ending {

@@ -19,13 +19,13 @@ type Job struct {
 	CutOff CutOff
 	// Slow are the oldest leases that take unusually long.
 	Slow []Lease
-	// Programs has the news of the running programs.
+	// Programs has the latest status of the running programs.
 	Programs []*pb.RunningProgram
 	// Reasons say why the job is slower than it could be.
 	Reasons []*pb.SlowReason
 	// Expires is when an ended job is forgotten; 0 before it has ended.
 	Expires plan.Time
-	// Skew converts the ledger's times to the wall clock's.
+	// Skew is added to the ledger's times to get wall-clock times.
 	Skew plan.Duration
 }
 
@@ -163,7 +163,7 @@ func remaining(j *state.Job, s *Stats) plan.Duration {
 	return s.TimeFor(left)
 }
 
-// TimeFor estimates the time for a multiple of the work that is done.
+// TimeFor estimates the time needed for a given multiple of the work done so far.
 func (s *Stats) TimeFor(multiple float64) plan.Duration {
 	return plan.Duration(float64(max(s.Elapsed-s.Paused, 0)) * multiple)
 }

@@ -1,5 +1,5 @@
-// Package why describes jobs, workers and the reasons for waiting to people. It has only the
-// wording and the views. The ledger finds the reasons, with the rule that grants leases.
+// Package why describes jobs, workers and the reasons for waiting in words that users can read. It has only the
+// wording and the views. The ledger finds the reasons, by the same rule that grants leases.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package why
@@ -15,7 +15,7 @@ import (
 // Kind is a kind of reason why a batch is not leased.
 type Kind uint8
 
-// The kinds: first the reasons of a job, then those of a worker.
+// The kinds. The first group applies to a job, and the second group to a worker.
 const (
 	Nothing   Kind = iota // the batch can be leased
 	Uploading             // its client has not uploaded all of its files yet
@@ -48,7 +48,7 @@ const (
 	Suspected      // its session or gossip suggests that it is dead
 	Quarantined    // it failed batches while other workers succeeded
 	Failed         // it has failed the batch
-	Doubted        // only its host, which is named, has seen an error
+	Doubted        // the batch's error has occurred only on its host, which is in Name
 	NoInput        // it can't find the batch's input
 	Full           // its disk is full
 	Unable         // it can't run the stage, for the named reason
@@ -96,7 +96,7 @@ type Reason struct {
 	Kind Kind
 	// Name is the label, processor, stage or user concerned, or a worker's message.
 	Name string
-	// N of M workers, batches or positions are concerned.
+	// N out of M workers, batches or positions are affected by the reason.
 	N, M int
 	// For is how long the reason will last, if that is known.
 	For plan.Duration

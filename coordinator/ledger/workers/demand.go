@@ -32,7 +32,8 @@ func (w *Worker) Demand() Demand {
 	return Ahead
 }
 
-// awaitsTrial reports whether a quarantined worker may have its trial lease now. It gets one at a time.
+// awaitsTrial reports whether a quarantined worker may have a trial lease now. It gets only one trial lease at a
+// time.
 func (w *Worker) awaitsTrial() bool {
 	return w.health.trial && w.Leases == 0 && w.State() == pb.WorkerState_WORKER_STATE_QUARANTINED
 }

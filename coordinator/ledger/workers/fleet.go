@@ -1,10 +1,10 @@
-// Package workers tracks which workers are alive, which are quarantined, and which can take another
-// lease. It knows nothing about jobs.
+// Package workers tracks which workers are alive, which are quarantined, and which can take another lease. It
+// knows nothing about jobs.
 //
-// There are two signs of a worker's death: its session ends or falls silent, and gossip reports it
-// dead or its port is closed. With both, the worker is dead. With only one, it gets no new leases,
-// and keeps its present ones until they expire. If the session of a supervised worker has ended, gossip's
-// verdict is no sign, because the supervisor may be starting another process.
+// There are two signs of a worker's death. The first is that its session ends or falls silent. The second is that
+// gossip reports it dead or its port is closed. With both signs, the worker is dead. With only one, it gets no new
+// leases, and keeps its current leases until they expire. After the session of a supervised worker has ended,
+// gossip's verdict doesn't count as a sign, because the supervisor may be starting another process.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package workers
@@ -68,7 +68,7 @@ type Hello struct {
 	GPUs        int
 	Memory      int64
 	Labels      map[string]string
-	// Processors are what it can run. "command:*" matches every program.
+	// Processors lists the processors that the worker can run. "command:*" matches every program.
 	Processors []string
 	// Host is the name of its machine.
 	Host string
@@ -86,14 +86,15 @@ type Hello struct {
 type Crash struct {
 	// Count is the number of crashes so far.
 	Count uint32
-	// Reason is the cause, for people.
+	// Reason is the cause, in words for users.
 	Reason string
-	// Deliberate: the process ended itself because of one attempt, whose outcome its successor reports.
+	// Deliberate: the process exited on purpose because of one attempt. The next process reports that attempt's
+	// outcome.
 	Deliberate bool
 }
 
-// ReplacedBy reports whether the process that attaches was started because the worker's last known
-// process crashed. The count decides which of the two is later, because clocks can be set back.
+// ReplacedBy reports whether the attaching process was started because the worker's last known process crashed. It
+// orders the two processes by their crash counts, because clocks can be set back.
 func (w *Worker) ReplacedBy(h Hello) bool {
 	return h.Supervisor != 0 && h.Supervisor == w.Supervisor && h.Crash.Count > w.Crash.Count
 }
@@ -121,7 +122,7 @@ func (f *Fleet) Of(id plan.WorkerID, session plan.SessionID) *Worker {
 	return nil
 }
 
-// All returns all workers by name.
+// All returns all workers, sorted by name.
 func (f *Fleet) All() []*Worker {
 	return slices.SortedFunc(maps.Values(f.workers), func(a, b *Worker) int { return cmp.Compare(a.Worker, b.Worker) })
 }
@@ -206,9 +207,9 @@ func (w *Worker) setEnd(h Hello, at plan.Time) {
 	}
 }
 
-// supersedes reports whether the worker's last session is newer than the one that
-// attaches. A process numbers its sessions from the clock at its start, and clocks can be
-// set back. So the higher number of another process counts only while that process is heard.
+// supersedes reports whether the worker's last session is newer than the attaching session. A process numbers its
+// sessions from the clock at its start, and clocks can be set back. So a higher session number from a different
+// process counts only while that process is still attached and sending messages.
 func (w *Worker) supersedes(h Hello, at plan.Time) bool {
 	if h.Incarnation != w.Incarnation && (!w.Attached || at >= w.silentAt()) {
 		return h.Session == w.Session

@@ -19,22 +19,23 @@ type Worker struct {
 	Draining   bool
 	DrainBy    plan.Time // the deadline of an operator's drain; 0 for none
 	AttachedAt plan.Time
-	AwaySince  plan.Time // while it is not attached
+	AwaySince  plan.Time // set while it is not attached
 	Heard      plan.Time // the time of its last message
 	Renewed    plan.Time // when its leases were last renewed
 	Heartbeat  time.Duration
 
-	// Until is the end of its allocation; 0 for none. Life is the time that it had left when it first
-	// attached; 0 if that was to an earlier leader.
+	// Until is the end of its allocation; 0 for none. Life is the time that it had left when it first attached; 0
+	// if it first attached to an earlier leader.
 	Until plan.Time
 	Life  time.Duration
 
-	// Credit is how many more leases it can take. Its Leases need Taken slots in total; those
-	// beyond Slots wait. Ahead is the longest lease that may wait there.
+	// Credit is how many more leases the worker can take. Leases is how many it has, and Taken is how many slots
+	// they need in total. Leases that don't fit into Slots are queued at the worker. Ahead is the longest duration
+	// of a lease that may be queued there.
 	Credit, Leases, Taken int
 	Ahead                 time.Duration
 	Done, Failed          int64
-	// Speed is relative to the mean of the workers in the same stages.
+	// Speed is the worker's speed relative to the mean of the workers in the same stages.
 	Speed float64
 	// UsedCores and UsedMemory, in bytes, are from its last heartbeat.
 	UsedCores  float32
@@ -115,7 +116,8 @@ func (w *Worker) mayRestart() bool {
 	return w.Supervisor != 0 && !w.Attached && !gone
 }
 
-// reportedDead reports whether the worker shows the sign of death that doesn't depend on its session.
+// reportedDead reports whether gossip calls the worker dead, or its port is closed. This is the sign of death that
+// doesn't depend on its session.
 func (w *Worker) reportedDead() bool { return meansDead(w.Opinion()) || w.portClosed }
 
 // Left reports whether the worker announced its shutdown and is gone.
@@ -152,8 +154,8 @@ type doubt struct {
 	overruled bool      // gossip is ignored, unless it reports that the process left
 }
 
-// weighDoubt overrules gossip if a worker is still heard after one lease time of doubt. Gossip's probes
-// don't reach a worker behind NAT or a firewall, which would otherwise get no leases.
+// weighDoubt overrules gossip if a worker still sends messages after gossip has doubted it for one lease time.
+// Gossip's probes don't reach a worker behind NAT or a firewall, and such a worker would otherwise get no leases.
 func (f *Fleet) weighDoubt(w *Worker) {
 	switch {
 	case w.opinion != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT && w.opinion != pb.GossipOpinion_GOSSIP_OPINION_DEAD:
@@ -187,7 +189,8 @@ func (f *Fleet) Drain(w *Worker) {
 	f.reindex(w)
 }
 
-// AddCredit lets a worker take more leases, and sets the longest lease that may wait there.
+// AddCredit lets a worker take more leases, and sets the longest duration of a lease that may be queued at the
+// worker.
 func (f *Fleet) AddCredit(w *Worker, more int, ahead time.Duration) {
 	w.Credit, w.Ahead = min(w.Credit+more, f.cfg.MaxCredit), ahead
 	f.reindex(w)

@@ -12,7 +12,7 @@ import (
 type checker struct {
 	w        *world
 	entries  [][]byte     // the history: the first entry created under each number
-	facts    []uint64     // of all entries
+	facts    []uint64     // the facts of all entries
 	ends     []int        // how many facts there are up to each entry
 	fact     uint64       // the last fact that was generated
 	promised Number       // the highest mark of a kept promise
@@ -22,7 +22,7 @@ type checker struct {
 	fault    string
 }
 
-// counts has the events that must occur for some seed, or the simulation proves little.
+// counts tallies the events that must each occur for at least one seed. Otherwise the simulation proves little.
 type counts struct{ leaders, deposed, staleEntries, deleted, restored, damaged int }
 
 func (c *checker) fail(format string, args ...any) {

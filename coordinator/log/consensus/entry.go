@@ -29,8 +29,8 @@ const (
 	MaxFact = 4 << 20
 	// MaxWriter is the length of the longest name of a writer, in bytes.
 	MaxWriter = 255
-	// MaxEntry is an upper bound for the size of an entry, in bytes. Buckets accept this size in
-	// one request, and only then do all of them honour "create if absent".
+	// MaxEntry is an upper bound for the size of an entry, in bytes. Buckets accept an object of this size in a
+	// single request. That matters because some buckets honour "create if absent" only for single-request uploads.
 	MaxEntry = 5 << 20
 )
 
@@ -51,7 +51,7 @@ type Entry struct {
 	Term   Term
 	Writer string
 	Nonce  Nonce
-	Before Sum // of all earlier entries; zero in TermBegan, whose writer may not know them
+	Before Sum // checksum of all earlier entries; zero in TermBegan, whose writer may not know it
 	Facts  [][]byte
 
 	digest Sum
@@ -86,7 +86,8 @@ func (e *Entry) appendHeader(b []byte) []byte {
 	return appendString(b, e.Writer)
 }
 
-// DecodeEntry decodes an entry. Its facts point into data. Errors call the object "it".
+// DecodeEntry decodes an entry. The entry's facts point into data. Error messages refer to the object as "it", so
+// the caller must name the object.
 func DecodeEntry(data []byte) (*Entry, error) {
 	r, err := open(data, entryMagic)
 	if err != nil {

@@ -18,15 +18,15 @@ type reading struct {
 	missed int    // how often the next entry was missing
 	load   Ref    // the snapshot that is being read
 	marks  []Ref  // this replica's checksums at the entries that may have snapshots
-	term   Number // the entry that began its own term; it leads after reading that
-	damage        // lasts across restarts
+	term   Number // the entry that began this machine's term; it leads once it has read that
+	damage        // kept across restarts
 }
 
 // damage is what a machine knows about objects that it could not use.
 type damage struct {
 	doubted Number // the entry that caused the last restart
 	blocked Number // the entry at which Damaged was reported; 0 if there is none
-	suspect Ref    // the last snapshot that was read once more
+	suspect Ref    // the last damaged snapshot that was given a second read
 	corrupt []Ref  // snapshots that were damaged in both reads
 }
 
@@ -172,8 +172,8 @@ func (m *Machine) follow(data []byte) error {
 	return nil
 }
 
-// mark records the checksum at an entry that may have a snapshot. The snapshot's name later shows
-// whether this replica has diverged.
+// mark records the checksum at an entry that may have a snapshot. Comparing it with the snapshot's name later
+// shows whether this replica has diverged.
 func (m *Machine) mark() {
 	r := &m.reading
 	r.marks = append(r.marks, m.place.Ref())
@@ -181,9 +181,9 @@ func (m *Machine) mark() {
 	m.keeping.grown, m.keeping.entries = 0, 0
 }
 
-// doubt handles an entry that can't be the next. The replica restarts first, because it may have
-// been paused, and then have read a stale leader's entry in the place of a deleted one. An entry
-// that fails again after the restart is damaged.
+// doubt handles an entry that doesn't follow from the previous one. The first time, the replica restarts: it may
+// have been paused, and then have read a stale leader's entry in place of a deleted entry. If the same entry fails
+// again after the restart, it is damaged.
 func (m *Machine) doubt(err error) {
 	n := m.place.Number + 1
 	if m.reading.doubted != n {
@@ -195,8 +195,8 @@ func (m *Machine) doubt(err error) {
 	m.block(n.Object(), err)
 }
 
-// block pauses before the next entry, which can't be reached because of an object. It reports that
-// once.
+// block pauses the machine because a damaged or missing object keeps it from reaching the next entry. It reports
+// the damage only once.
 func (m *Machine) block(object string, err error) {
 	if n := m.place.Number + 1; m.reading.blocked != n {
 		m.reading.blocked = n
@@ -213,13 +213,12 @@ func (m *Machine) unblock() {
 	}
 }
 
-// end handles a missing next entry. It is not written yet, was deleted after a snapshot, or is
-// lost.
+// end handles a missing next entry. The entry is either not written yet, was deleted after a snapshot, or is lost.
 func (m *Machine) end() {
 	r := &m.reading
 	r.window = 1
 	r.missed++
-	if r.term != 0 { // entries before its own term were deleted
+	if r.term != 0 { // entries before this machine's term were deleted
 		m.giveUp()
 	}
 	if !r.whole || r.missed%looksEvery == 0 {

@@ -6,35 +6,35 @@ import (
 )
 
 const (
-	// worthSnapshot is the write time of new entries that makes a snapshot due. A new leader reads
-	// that many entries in a few seconds.
+	// worthSnapshot is a threshold: a snapshot is due once writing the new entries has taken this long in total. A
+	// new leader reads that many entries in a few seconds.
 	worthSnapshot = time.Minute
-	// growth is the size of new entries that makes a snapshot due, as a multiple of the last
-	// snapshot's size. A byte of a snapshot costs more processor time than a byte of an entry.
+	// growth is a threshold: a snapshot is due once the new entries are this many times as large as the last
+	// snapshot. It is above 1 because a byte of a snapshot costs more CPU time than a byte of an entry.
 	growth = 4
 	// snapshotPause is the pause after a snapshot has failed.
 	snapshotPause = time.Minute
 )
 
-// On a store that is nearly full, snapshots are more frequent. Only a snapshot frees the space
-// of removed jobs, and of the entry that every call writes.
+// On a store that is nearly full, snapshots are more frequent. Every call writes a log entry, and only a snapshot
+// frees the space of those entries and of removed jobs.
 const (
 	blockBytes     = 4 << 10         // disk space of the smallest entry
-	reclaimEntries = 16              // entries that are worth a snapshot
-	reclaimPause   = 2 * time.Second // between snapshots of a small state
+	reclaimEntries = 16              // the number of entries that justifies a snapshot
+	reclaimPause   = 2 * time.Second // the pause between snapshots of a small state
 	reclaimRate    = 4 << 20         // bytes of state that add a second to that pause
-	keptSnapshots  = 2               // a removed job takes space until this many are written
+	keptSnapshots  = 2               // a removed job takes space until this many snapshots are written
 )
 
 // keeping is a machine's state for snapshots and sweeps.
 type keeping struct {
 	last    Ref // the newest snapshot that is known to exist
-	size    int // of its state, in bytes
+	size    int // the size of its state, in bytes
 	busy    bool
 	saving  Ref
-	after   Time // the earliest time for the next one
-	grown   int  // bytes of the entries since the last one
-	entries int  // since the last one
+	after   Time // the earliest time for the next snapshot
+	grown   int  // bytes of the entries since the last snapshot
+	entries int  // the number of entries since the last snapshot
 	covered struct{ grown, entries int }
 	create  time.Duration // the smoothed time to write an entry
 
@@ -55,8 +55,8 @@ func (k *keeping) count(bytes int) {
 
 func (k *keeping) time(d time.Duration) { k.create += (d - k.create) / 8 }
 
-// WantsSnapshot reports whether to call Snapshot: the entries since the last one are much larger
-// than it, would take long to read, or take space that is needed.
+// WantsSnapshot reports whether to call Snapshot. A snapshot is due if the entries since the last snapshot are
+// much larger than that snapshot, would take long to read, or take space that is needed.
 func (m *Machine) WantsSnapshot() bool {
 	k := &m.keeping
 	at, reclaims := k.reclaimAt()
@@ -81,8 +81,9 @@ func (m *Machine) save(state func() []byte) {
 	m.orders = append(m.orders, Save{m.place, state})
 }
 
-// saved orders a sweep up to the previous snapshot. That snapshot and its later entries stay, for
-// replicas that are reading it, and in case the newest is damaged.
+// saved handles a finished snapshot, and orders a sweep up to the previous snapshot. The previous snapshot and the
+// entries after it are kept, because replicas may be reading them, and because the newest snapshot may turn out to
+// be damaged.
 func (m *Machine) saved(a Saved) {
 	k := &m.keeping
 	if a.Snapshot != k.saving {

@@ -19,8 +19,8 @@ type writing struct {
 	drafted Number   // the number of the last draft
 }
 
-// Lead asks to lead in a term, or in the next one for 0. The answer is Leading, or Deposed if
-// another coordinator was faster.
+// Lead asks to become the leader in the given term, or in the next term if term is 0. The answer is Leading, or
+// Deposed if another coordinator was faster.
 func (m *Machine) Lead(term Term) {
 	if m.phase != leading {
 		m.wantsLead, m.wantedTerm = true, term
@@ -51,17 +51,17 @@ func (m *Machine) Append(facts ...[]byte) {
 	}
 }
 
-// Promise returns a mark. When Durable reports it, all facts appended before are in the log, and
-// this machine still led after the call.
+// Promise returns a mark. Once Durable reports the mark, all facts appended before the call are in the log, and
+// this machine is known to have still been the leader after the call.
 func (m *Machine) Promise() Number {
 	if m.phase != leading {
-		return math.MaxUint64 // never reached
+		return math.MaxUint64 // a mark that is never reached
 	}
 	return m.draft(0).number
 }
 
-// Snapshot takes a function that encodes the state after all appended facts. It is saved when those
-// facts are durable. It is dropped while another snapshot is being saved.
+// Snapshot takes a function that encodes the state after all appended facts. The snapshot is saved when those
+// facts are durable. The request is ignored while another snapshot is being saved.
 func (m *Machine) Snapshot(state func() []byte) {
 	if m.phase != leading || m.keeping.busy {
 		return
@@ -150,7 +150,7 @@ func (m *Machine) settle(a Fetched) {
 	}
 }
 
-// made handles an own entry that is now in the log.
+// made handles an entry of this machine that is now in the log.
 func (m *Machine) made() {
 	m.served()
 	m.pause = 0
@@ -190,9 +190,9 @@ func (m *Machine) giveUp() {
 	m.keeping.busy = false
 }
 
-// verify checks that the entry that began this term is part of the log's history. A paused machine
-// may have written it in the place of a deleted entry; a snapshot is then past it. If the replica
-// has diverged, the machine leads from the newest snapshot.
+// verify checks that the entry that began this term is part of the log's history. A paused machine may have
+// written that entry in place of a deleted entry, in which case a later snapshot exists. If the replica has
+// diverged, the machine restores the newest snapshot and leads from there.
 func (m *Machine) verify(a Looked) {
 	own, newest := m.writing.sent, a.lastSnapshot()
 	switch {

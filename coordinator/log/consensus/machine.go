@@ -45,7 +45,7 @@ type Config struct {
 	Nonce         Nonce  // random
 	Fresh         Name   // random; the name for a new log
 	Rename        bool   // give an existing log the fresh name, too
-	SnapshotBytes int    // the least bytes of entries between two snapshots
+	SnapshotBytes int    // the minimum bytes of entries between two snapshots
 }
 
 // phase is what a machine is doing.
@@ -72,7 +72,7 @@ type Machine struct {
 	until Time          // the earliest time for the next order
 	pause time.Duration // the last pause
 
-	awaiting bool // the store has owed a result from since on
+	awaiting bool // a result from the store has been outstanding from the time since
 	since    Time
 	stalled  bool
 	err      error // the store's last error
@@ -124,7 +124,7 @@ func (m *Machine) take(a Answer) {
 	}
 }
 
-// next issues the phase's order, unless an order is open or the machine pauses.
+// next issues the order for the current phase, unless an order is outstanding or the machine is backing off.
 func (m *Machine) next() {
 	if m.asked || m.now < m.until {
 		return
@@ -153,7 +153,7 @@ func (m *Machine) ask(o Order) {
 
 func (m *Machine) emit(n News) { m.news = append(m.news, n) }
 
-// checkStall reports Stalled when the store has owed a result for too long.
+// checkStall reports Stalled when a result from the store has been outstanding for too long.
 func (m *Machine) checkStall() {
 	if m.awaiting && !m.stalled && m.now >= m.since+StallsAfter {
 		m.stalled = true
@@ -170,7 +170,8 @@ func (m *Machine) served() {
 	m.awaiting, m.err = false, nil
 	if m.stalled {
 		m.stalled = false
-		m.reading.blocked = 0 // Resumed ends a report of damage too, so report it again
+		// Resumed also clears a report of damage, so the damage must be reported again.
+		m.reading.blocked = 0
 		m.emit(Resumed{})
 	}
 }

@@ -1,31 +1,31 @@
 package consensus
 
-// Order is an operation in the store. Each gets one answer, which its comment names. At most one
-// order is open at a time, besides one Save or Sweep.
+// Order is an operation in the store. Each order gets one answer, whose type is named in the order's comment. At
+// most one order is outstanding at a time, plus one Save or Sweep.
 type Order any
 
 type (
-	// Create writes an entry if its number is free: Created.
+	// Create writes an entry if its number is free. The answer is Created.
 	Create struct {
 		Number Number
 		Data   []byte
 	}
-	// Fetch reads Count consecutive entries: Fetched.
+	// Fetch reads Count consecutive entries. The answer is Fetched.
 	Fetch struct {
 		From  Number
 		Count int
 	}
-	// Look lists the first entry after a number, and then all snapshots: Looked. The sequence
-	// matters, because an entry is deleted after its snapshot is written.
+	// Look lists the first entry after the number After, and then all snapshots. The answer is Looked. The entries
+	// must be listed first, because an entry is deleted only after its snapshot is written.
 	Look struct{ After Number }
-	// Load reads a snapshot: Loaded.
+	// Load reads a snapshot. The answer is Loaded.
 	Load struct{ Snapshot Ref }
-	// Save encodes and writes a snapshot: Saved. Encode may be slow.
+	// Save encodes and writes a snapshot. The answer is Saved. Encode may be slow.
 	Save struct {
 		Place  Place
 		Encode func() []byte
 	}
-	// Sweep deletes the entries up to a number, except Keep, and the snapshots before it. It has no
+	// Sweep deletes the entries up to Through, except those in Keep, and the snapshots before Through. It has no
 	// answer, and may stop halfway.
 	Sweep struct {
 		Through Number
@@ -37,8 +37,8 @@ type (
 type Answer any
 
 type (
-	// Created without an error means that this order wrote the entry. After any error, even "it
-	// exists", it may have.
+	// Created without an error means that this order wrote the entry. After any error, even "already exists", the
+	// order may or may not have written it.
 	Created struct {
 		Err      error
 		LowSpace bool // the store is nearly full
@@ -63,7 +63,7 @@ type (
 	// Saved reports whether the snapshot was written.
 	Saved struct {
 		Snapshot Ref
-		Bytes    int // of its state
+		Bytes    int // the size of the snapshot's state
 		Err      error
 	}
 )
@@ -86,10 +86,10 @@ type (
 		Log  Name
 		Term Term
 	}
-	// Durable means that all promises up to a mark may be kept.
+	// Durable means that the facts up to a mark are durable, so the promises that wait for it may be delivered.
 	Durable struct{ Mark Number }
-	// Deposed means that another coordinator writes the log, which ends this one's term or
-	// campaign. Waiting promises must be dropped. Restored follows if appended facts may be lost.
+	// Deposed means that another coordinator writes the log, which ends this coordinator's term or campaign.
+	// Waiting promises must be dropped. If appended facts may have been lost, Restored follows.
 	Deposed struct{}
 	// Stalled means that the store has failed or been silent for StallsAfter. A leader sends no new
 	// grants.

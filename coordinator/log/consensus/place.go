@@ -10,7 +10,7 @@ import (
 type Place struct {
 	Log    Name
 	Number Number // of the last entry that was read
-	Sum    Sum    // of all entries up to it
+	Sum    Sum    // the checksum of all entries up to Number
 	Term   Term
 	Leader string   // the coordinator that began the term
 	Terms  []Number // the entries that began terms
@@ -48,9 +48,9 @@ func (p *Place) pass(n Number, entry Sum) {
 const (
 	// Prefix starts the name of every object of the log.
 	Prefix = "log/"
-	// SnapshotPrefix starts the names of snapshots, which sort after all entries. Both share a
-	// folder, because a network file system may show a stale listing until this client creates a
-	// file there. A leader that lists snapshots has just created an entry.
+	// SnapshotPrefix starts the names of snapshots, which sort after all entries. Snapshots and entries share a
+	// folder because a network file system may show a stale listing of a folder until this client creates a file
+	// in it. A leader lists snapshots just after it has created an entry, so its listing is fresh.
 	SnapshotPrefix = Prefix + "snapshot-"
 )
 

@@ -71,7 +71,8 @@ func (s *Snapshot) head() []byte {
 	return b
 }
 
-// DecodeSnapshot decodes a snapshot. Its state points into data. Errors call the object "it".
+// DecodeSnapshot decodes a snapshot. The snapshot's state points into data. Error messages refer to the object as
+// "it", so the caller must name the object.
 func DecodeSnapshot(data []byte) (*Snapshot, error) {
 	r, err := open(data, snapshotMagic)
 	if err != nil {

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// The paused coordinator c begins a term in the place of a deleted entry, notices that, and follows.
-// The paused coordinator b reads this stale entry. Its replica lacks a fact, so it leads from the
-// snapshot.
+// The paused coordinator c begins a term in place of a deleted entry, notices its mistake, and becomes a follower.
+// The paused coordinator b reads this stale entry. Its replica then lacks a fact, so it restores the snapshot
+// before it leads.
 func TestStaleTermEntry(t *testing.T) {
 	w := emptyWorld(1, func(line string) { t.Log(line) })
 	a, b, c := w.join(), w.join(), w.join()

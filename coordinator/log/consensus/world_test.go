@@ -162,7 +162,7 @@ type proc struct {
 	waiting []promise
 }
 
-// promise waits for its mark.
+// promise is a promise that waits for its mark to become durable.
 type promise struct {
 	mark     Number
 	facts    int    // the number of facts applied before the promise

@@ -1,5 +1,5 @@
-// Package describe has the content of `millrace describe`: what a plan says about an input, the query
-// that summarizes its columns, and the text of both. It runs no job and reads no file.
+// Package describe produces the output of `millrace describe`. It describes an input from a plan, writes the query
+// that summarizes the columns, and formats the results as text. It runs no job and reads no file.
 package describe
 
 import (
@@ -24,7 +24,7 @@ type Input struct {
 	Compression []string `json:"compression"`
 	// CSV is nil for other formats.
 	CSV *Dialect `json:"csv,omitempty"`
-	// Notes are the planner's sentences, such as those about doubtful guesses.
+	// Notes are the planner's remarks, such as warnings about doubtful guesses.
 	Notes   []string `json:"notes"`
 	Records int64    `json:"records"`
 	Columns []Column `json:"columns"`
@@ -52,14 +52,14 @@ type Column struct {
 	Type string `json:"type"`
 	// TimeFormat is the strftime format of dates or times in text, unless that is ISO 8601.
 	TimeFormat string `json:"time_format,omitempty"`
-	// Summary is nil until the data has been read, and for the columns after the first maxSummarized.
+	// Summary is nil until the data has been read. Only the first maxSummarized columns get a summary.
 	*Summary
 }
 
 // Summary describes the values of a column. A field is nil if it doesn't apply to these values.
 type Summary struct {
 	Nulls int64 `json:"nulls"`
-	// Distinct is the number of different values, without NULL.
+	// Distinct is the number of distinct values, not counting NULL.
 	Distinct int64    `json:"distinct"`
 	Min      *string  `json:"min"`
 	Max      *string  `json:"max"`
@@ -71,8 +71,8 @@ type Summary struct {
 // postgres is the Format of a table in PostgreSQL, which has no files.
 const postgres = "postgres"
 
-// New describes an input from the plan of the query FROM input. The parameter bytes is the size of all
-// files, of which the plan shows only the first.
+// New describes an input, given the plan of the query `FROM input`. The parameter bytes is the total size of all
+// files, because the plan lists only the first files.
 func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 	plan := explained.GetPlan()
 	in := &Input{
@@ -96,7 +96,8 @@ func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 	if plan.GetFormat() == pb.Format_FORMAT_CSV {
 		in.CSV = dialectOf(plan.GetCsv())
 	}
-	// The result has the columns of *, but some in the types that carry them, such as VARCHAR for TIMETZ.
+	// The result has the same columns as SELECT *, but some have a substitute type, such as VARCHAR for TIMETZ. So
+	// prefer the types of the input's columns.
 	read := map[string]*workpb.Column{}
 	for _, c := range plan.GetColumns() {
 		read[c.GetName()] = c

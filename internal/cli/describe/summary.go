@@ -11,31 +11,33 @@ import (
 )
 
 const (
-	// maxSummarized is the most columns that get a summary. Each needs a sketch in every batch.
+	// maxSummarized is the maximum number of columns that get a summary. Each of them needs a sketch in every
+	// batch.
 	maxSummarized = 1000
-	// maxExactBytes is the largest input whose distinct values are counted exactly. That takes a hash
-	// table, and the job is not split.
+	// maxExactBytes is the size of the largest input whose distinct values are counted exactly. An exact count
+	// needs a hash table, and keeps the job from being split.
 	maxExactBytes = 4 << 20
-	// maxUnstacked is the most columns that get aggregates of their own. Aggregates take long to plan.
+	// maxUnstacked is the maximum number of columns that get their own aggregates. The limit exists because
+	// aggregates are slow to plan.
 	maxUnstacked = 24
 )
 
 var (
 	numberType = regexp.MustCompile(`^(U?(TINY|SMALL|BIG|HUGE)INT|U?INTEGER|FLOAT|DOUBLE|DECIMAL\(\d+, ?\d+\))$`)
-	// unorderedType matches the types whose smallest and largest values tell a reader nothing.
+	// unorderedType matches the types whose minimum and maximum are not useful to a reader.
 	unorderedType = regexp.MustCompile(`^(STRUCT|MAP|UNION|JSON|VARIANT|GEOMETRY|BLOB)|\]$`)
 )
 
 func (in *Input) summarized() []Column { return in.Columns[:min(len(in.Columns), maxSummarized)] }
 
-// stack is columns of one type that share their aggregates. The query turns each record into rows, and
-// groups them by their level: the first has the first column of each stack, and so on.
+// stack is a group of columns of one type that share their aggregates. The query unnests each record into several
+// rows, and groups the rows by level. Level 1 holds the first column of each stack, level 2 the second, and so on.
 type stack struct {
 	typ     string // empty for the unordered types, whose values are read as text
 	columns []*Column
 }
 
-// stacks returns the stacks of the columns, and the height of the highest one.
+// stacks groups the columns into stacks. It also returns the number of columns in the largest stack.
 func (in *Input) stacks() (all []*stack, height int) {
 	columns, byType := in.summarized(), map[string]*stack{}
 	for i, c := range columns {
@@ -60,8 +62,9 @@ func (s *stack) values(height int) (values, types string) {
 	for _, c := range s.columns {
 		value := "input." + duckdb.QuoteName(c.Name)
 		typeList = append(typeList, "typeof("+value+")")
-		// Text has a better hash than nested values: DuckDB gives [] the hash of NULL. And in a list
-		// with text, a column without values in the sample must stay text after a restart.
+		// Cast to text in two cases. Nested values hash better as text, because DuckDB gives [] the same hash as
+		// NULL. And a column that was empty in the sample may get another type after a restart, but must still fit
+		// into a list with text columns.
 		if s.typ == "" || s.typ == "VARCHAR" && height > 1 {
 			value += "::VARCHAR"
 		}
@@ -73,8 +76,9 @@ func (s *stack) values(height int) (values, types string) {
 	return "unnest([" + strings.Join(valueList, ", ") + "])", "unnest([" + strings.Join(typeList, ", ") + "])"
 }
 
-// Query returns the query whose result AddSummary takes. Unless the input is small, all of its aggregates
-// have partial results of a fixed size. So the job is split, and needs no more memory for more records.
+// Query returns the query that summarizes the columns. Pass its result to AddSummary. Unless the input is small,
+// all aggregates have partial results of a fixed size. So the job can be split, and its memory doesn't grow with
+// the number of records.
 func (in *Input) Query() string {
 	stacks, height := in.stacks()
 	level, grouping := "0", ""
@@ -102,7 +106,7 @@ func (in *Input) summaryOf(s *stack, value, typ string) string {
 		extremes = fmt.Sprintf("min: min(%s)::VARCHAR, max: max(%[1]s)::VARCHAR", value)
 	}
 	if numberType.MatchString(s.typ) {
-		// DuckDB's stddev fails over NaN, infinity and numbers whose squares overflow.
+		// Leave out NaN, infinity and numbers whose squares overflow, because DuckDB's stddev fails on them.
 		number := fmt.Sprintf("CASE WHEN abs(%s::DOUBLE) < 1e140 THEN %[1]s::DOUBLE END", value)
 		moments = fmt.Sprintf("numbers: count(%s), mean: avg(%[1]s), stddev: stddev(%[1]s)", number)
 	}
@@ -111,8 +115,8 @@ func (in *Input) summaryOf(s *stack, value, typ string) string {
 
 func (in *Input) sketch() sketch { return newSketch(len(in.summarized())) }
 
-// BatchBytes returns the size of a batch for Query, given the number of slots. Each batch starts and
-// writes all sketches, so the small batches that a job usually begins with would waste most of their time.
+// BatchBytes returns the batch size for Query, given the number of slots. Every batch must initialize and write
+// all sketches, so the small batches that a job usually starts with would spend most of their time on that.
 func (in *Input) BatchBytes(slots int) int64 {
 	const least, most = 2 * maxExactBytes, 128 << 20
 	return min(max(in.Bytes/int64(2*slots)+1, least), most)
@@ -130,11 +134,11 @@ type level struct {
 	}
 }
 
-// AddSummary adds the result of Query, as JSON lines.
+// AddSummary fills in the columns' summaries from the result of Query, given as JSON lines.
 func (in *Input) AddSummary(result []byte) error {
 	stacks, _ := in.stacks()
 	for i := range in.summarized() {
-		in.Columns[i].Summary = &Summary{} // without records, there are no groups
+		in.Columns[i].Summary = &Summary{} // an empty input gives no result rows, so start with empty summaries
 	}
 	for line := range bytes.Lines(result) {
 		var row level

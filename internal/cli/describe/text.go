@@ -14,7 +14,8 @@ import (
 const (
 	// lineWidth is the width at which the list of columns wraps, in characters.
 	lineWidth = 80
-	// valueWidth limits a minimum or a maximum in the table, in characters. A time with its zone fits.
+	// valueWidth is the maximum width of a minimum or maximum value in the table, in characters. A timestamp with
+	// a time zone fits.
 	valueWidth = 32
 	// labelWidth is the width of the labels at the left.
 	labelWidth = 9
@@ -73,7 +74,7 @@ func (d *Dialect) options() []string {
 	return list
 }
 
-// quoted puts an option's value between single quotes, with the escapes that its flag takes.
+// quoted puts an option's value in single quotes, and escapes it as the option's flag expects.
 func quoted(value string) string {
 	escaped := strconv.Quote(value)
 	return "'" + strings.NewReplacer(`\"`, `"`, `\\`, `\`).Replace(escaped[1:len(escaped)-1]) + "'"

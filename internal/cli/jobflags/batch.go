@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// batch adds --batch, which sets the size of batches and the most files in each.
+// batch adds --batch, which sets the size of batches and the maximum number of files in a batch.
 func (f *Flags) batch() {
 	const usage = "the size of each batch: 1000 records, 64MB, 10files, or 1/8 of the input; a limit on files can follow, as in 64MB,10files"
 	given := &pb.Batching{}
@@ -29,7 +29,7 @@ func (f *Flags) batch() {
 		if spec.Batch == nil {
 			spec.Batch = &pb.Batching{}
 		}
-		if hasSize(given) { // it replaces a job file's size, whatever the unit
+		if hasSize(given) { // the flag replaces the job file's size, even one in another unit
 			spec.Batch.Batches, spec.Batch.Records, spec.Batch.Bytes = given.Batches, given.Records, given.Bytes
 		}
 		if given.Files > 0 {
@@ -70,7 +70,7 @@ func addBatchLimit(b *pb.Batching, text string) (err error) {
 
 const batchTypePath = "stages[].python_options.format"
 
-// batchTypes returns the types in which a Python function can get a batch, such as pandas.
+// batchTypes returns the types in which a Python function can receive a batch, such as pandas.
 func batchTypes() []string { return jobspec.Choices(fieldAt(batchTypePath)) }
 
 // pythonBatches adds --python-batches. Its optional value is the type of the function's argument.
@@ -85,7 +85,7 @@ func (f *Flags) pythonBatches() {
 	f.cmd.Flags().Lookup(added.name).NoOptDefVal = "true"
 	added.others = []string{batchTypePath}
 	added.apply = func(spec *pb.JobSpec, v any) {
-		on, _ := strconv.ParseBool(v.(string)) // false for a type
+		on, _ := strconv.ParseBool(v.(string)) // false if the value names a type, such as pandas
 		batchType, hasType := jobspec.ParseEnum(fieldAt(batchTypePath).Enum(), v.(string))
 		for _, stage := range pythonStages(spec) {
 			setField(stage.ProtoReflect(), "python_options.batches", on || hasType)
@@ -98,7 +98,8 @@ func (f *Flags) pythonBatches() {
 	}
 }
 
-// checkBatchSize refuses --batch-size in a job without a Python function, where the user means --batch.
+// checkBatchSize refuses --batch-size in a job without a Python function. In such a job, the user probably means
+// --batch.
 func (f *Flags) checkBatchSize(spec *pb.JobSpec) error {
 	if f.anyGiven("batch-size") && !slices.ContainsFunc(jobspec.Stages(spec), isPython) {
 		return errors.New("--batch-size sets the records in each call of a Python function: for a program or a query, use --batch N")

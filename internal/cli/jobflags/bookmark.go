@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// IfChanged is the name of the flag that handles changes since an earlier run.
+// IfChanged is the name of the flag that says what to do about changes since an earlier run.
 const IfChanged = "if-changed"
 
 func (f *Flags) bookmark() {
@@ -34,7 +34,8 @@ func (f *Flags) bookmark() {
 		}
 		return choices, nil
 	})
-	_ = f.cmd.RegisterFlagCompletionFunc(IfChanged, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp)) // the flag is new
+	// This can't fail, because the flag has no completion yet.
+	_ = f.cmd.RegisterFlagCompletionFunc(IfChanged, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp))
 }
 
 // repeats reports whether a job is of a kind that can have a bookmark.
@@ -50,8 +51,8 @@ func (f *Flags) takeIfChanged(job *Job) {
 	}
 }
 
-// TakeKey makes --key the name of the bookmark, if the job can have one. It returns the key that remains for this
-// one job. A temporary key names no bookmark.
+// TakeKey uses --key as the name of the job's bookmark, if the job can have a bookmark. It then returns "". For
+// any other job, it returns the key unchanged. A temporary key is never used as a bookmark's name.
 func (j *Job) TakeKey(key string, isTemporary bool) string {
 	if !repeats(j.Spec) {
 		return key

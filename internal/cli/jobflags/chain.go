@@ -10,13 +10,14 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Flags such as --sql and --command each add a step, and several steps are a chain. In a chain, a flag that sets
-// a field of a stage belongs to the step before it. Before the first step, it holds for each step that can have it.
+// Flags such as --sql and --command each add a step, and several steps form a chain. In a chain, a flag that sets
+// a field of a stage applies to the step before it. If such a flag comes before the first step, it applies to
+// every step that supports it.
 
-// step is one use of a flag such as --command.
+// step is one occurrence of a flag that adds a step, such as --command.
 type step struct{ flag, text string }
 
-// use is one use of any job flag.
+// use is one occurrence of a job flag on the command line.
 type use struct {
 	// step is the number of steps before the flag.
 	step   int
@@ -44,8 +45,8 @@ func (f *Flags) addStages(spec *pb.JobSpec) {
 
 func (f *Flags) isChain() bool { return len(f.steps) > 1 }
 
-// stageField returns the field that a flag sets when it follows a step of a chain, given the field that it
-// otherwise sets. It returns "" for a flag of the whole job.
+// stageField maps the path of a flag's usual field to the path of the field that the flag sets when it follows a
+// step in a chain. It returns "" if the flag always applies to the whole job.
 func stageField(path string) string {
 	if strings.HasPrefix(path, "stages[].") {
 		return path
@@ -59,10 +60,11 @@ func stageField(path string) string {
 // applyUse updates spec with one use of a flag.
 func (f *Flags) applyUse(spec *pb.JobSpec, flag *jobFlag, u use) {
 	switch own := stageField(flag.field); {
-	case f.isChain() && u.step == 0 && flag.name == "each-line": // it describes the input, and not the files of an {out}
+	// The flag --each-line describes the job's input, so skip the steps that read the files of an {out}.
+	case f.isChain() && u.step == 0 && flag.name == "each-line":
 		getsFiles := func(s *pb.Stage) bool { return jobspec.FollowsOut(spec, s) }
 		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), getsFiles)}, u.parsed)
-	case f.isChain() && u.step == 0 && flag.name == "tag": // a later program would take the tags for its data
+	case f.isChain() && u.step == 0 && flag.name == "tag": // skip steps that feed a program, which would read the tags as data
 		feedsProgram := func(s *pb.Stage) bool {
 			next := slices.Index(spec.Stages, s) + 1
 			return next < len(spec.Stages) && spec.Stages[next].GetCommand() != ""
@@ -77,7 +79,8 @@ func (f *Flags) applyUse(spec *pb.JobSpec, flag *jobFlag, u use) {
 	}
 }
 
-// ownLimitWarning returns a warning if a flag such as -j doesn't reach a stage of a job file.
+// ownLimitWarning returns a warning if a flag such as -j has no effect on a stage, because the job file gives that
+// stage its own limit.
 func (f *Flags) ownLimitWarning(spec *pb.JobSpec) string {
 	for _, flag := range f.all {
 		if !f.fromFile || !f.anyGiven(flag.name) {
@@ -90,7 +93,7 @@ func (f *Flags) ownLimitWarning(spec *pb.JobSpec) string {
 	return ""
 }
 
-// stepAt returns the number of the chain's step that has a field such as stages[0].sql, or 0.
+// stepAt returns the number of the chain's step that a field path such as stages[0].sql belongs to, or 0.
 func (f *Flags) stepAt(path string) int {
 	var index int
 	if _, err := fmt.Sscanf(path, "stages[%d]", &index); err != nil || !f.isChain() {
@@ -99,14 +102,15 @@ func (f *Flags) stepAt(path string) int {
 	return index + 1
 }
 
-// givenAfter reports whether a flag is on the command line, after this many steps.
+// givenAfter reports whether a flag appears on the command line after exactly the given number of steps.
 func (f *Flags) givenAfter(name string, steps int) bool {
 	return slices.ContainsFunc(f.all, func(flag *jobFlag) bool {
 		return flag.name == name && slices.ContainsFunc(flag.uses, func(u use) bool { return u.step == steps })
 	})
 }
 
-// setsOwn reports whether a flag after a step sets a field such as stages.command_options, or a part of it.
+// setsOwn reports whether any flag that follows the given step sets a field, such as stages.command_options, or
+// one of its subfields.
 func (f *Flags) setsOwn(step int, field string) bool {
 	return slices.ContainsFunc(f.all, func(flag *jobFlag) bool {
 		_, sets := cutPath(strings.ReplaceAll(stageField(flag.field), "[]", ""), field)
@@ -114,7 +118,7 @@ func (f *Flags) setsOwn(step int, field string) bool {
 	})
 }
 
-// withStep names the step in a translated fault, if the fault's field belongs to a step of a chain.
+// withStep adds the name of the step to a translated fault, if the fault's field belongs to a step of a chain.
 func (f *Flags) withStep(fault jobspec.Fault, path string) jobspec.Fault {
 	n := f.stepAt(path)
 	if n == 0 {

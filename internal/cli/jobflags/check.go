@@ -18,15 +18,15 @@ import (
 	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
-// Check returns the faults of a job file, a query file or a query. It finds the faults that need
-// neither the data nor a worker. The error says that the file can't be read.
+// Check returns the faults of a job file, a query file or a query. It finds only faults that can be detected
+// without the data or a worker. It returns an error if the file can't be read.
 func Check(arg string) (jobspec.Faults, error) {
 	if IsSQL(arg) {
 		q, err := readQuery(arg)
 		if err != nil {
 			return nil, err
 		}
-		spec := queryOver([]string{"any.csv"}, q.Text) // the input is only named when the query runs
+		spec := queryOver([]string{"any.csv"}, q.Text) // a placeholder: the real input is given when the query runs
 		return Queries{q}.placed(append(jobspec.Check(spec), localFaults(spec)...)), nil
 	}
 	_, err := readJob(arg, localFaults)
@@ -59,7 +59,7 @@ func checkQueries(spec *pb.JobSpec) (faults jobspec.Faults) {
 	if err := takeCopy(job); err != nil {
 		last := len(spec.GetStages()) - 1
 		faults = jobspec.Faults{{Path: fmt.Sprintf("stages[%d].sql", last), Problem: "is wrong", Meant: err.Error()}}
-		if job.Spec.Stages[last].GetSql() == spec.Stages[last].GetSql() { // its query is unknown
+		if job.Spec.Stages[last].GetSql() == spec.Stages[last].GetSql() { // the query inside the COPY is unknown, so it can't be checked
 			return faults
 		}
 	}

@@ -19,7 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
-// takeCopy turns a COPY (…) TO in the last stage into the job's output, and leaves its query there.
+// takeCopy rewrites a last stage of the form COPY (query) TO target. The target becomes the job's output, and the
+// stage keeps only the query.
 func takeCopy(job *Job) error {
 	stages := job.Spec.GetStages()
 	if len(stages) == 0 {
@@ -32,7 +33,8 @@ func takeCopy(job *Job) error {
 	}
 	sink := job.Spec.GetSink()
 	if choice := sink.GetFiles().GetIfExists(); choice != pb.IfExists_IF_EXISTS_UNSPECIFIED && proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
-		// The advice for a folder that is not empty names flags such as --append.
+		// Accept flags such as --append together with COPY, because the error for a non-empty folder recommends
+		// them.
 		c.Options = append(c.Options, script.Value{Name: jobspec.ShortName(choice), Text: "true"})
 	} else if sink != nil {
 		return errors.New("COPY and the output options both say how to write the result: remove --output and its flags (sink in a job file), or remove COPY")
@@ -56,7 +58,7 @@ type copyTarget struct {
 	format      pb.Format
 	csv         output.Dialect
 	compression string         // in lower case; empty for the default
-	ofParts     pb.Compression // the compression of text in a folder
+	ofParts     pb.Compression // the compression of the text files in a folder
 	groupRows   uint64
 	partitionBy []string
 	perThread   bool
@@ -67,13 +69,13 @@ type copyTarget struct {
 
 var copyOptions = strings.Fields("format header delimiter compression row_group_size partition_by per_thread_output overwrite overwrite_partitions append")
 
-// fixedCopyOptions have only one supported value.
+// fixedCopyOptions maps the options that have only one supported value to that value.
 var fixedCopyOptions = map[string]string{"quote": `"`, "escape": `"`, "null": "", "nullstr": "", "array": "false", "write_partition_columns": "false"}
 
-// copies selects the formats that COPY writes.
+// copies reports whether COPY can write a format.
 func copies(r *formats.Row) bool { return formats.WritesColumns(r) || formats.Lake(r) }
 
-// set applies an option. Its error continues "the option NAME".
+// set applies an option. The text of its error is meant to follow the words "the option NAME".
 func (c *copyTarget) set(v script.Value) (err error) {
 	var yes bool
 	switch v.Name {
@@ -120,7 +122,8 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	return err
 }
 
-// delimiters are in no number and no time, which the CSV writer never quotes.
+// delimiters are the allowed CSV delimiters. None of them occurs in numbers or times, which the CSV writer never
+// quotes.
 const delimiters = ",;|\t#~^*!$%&=@/\x01\x1f"
 
 // apply sets a job's output. As in DuckDB, the default format is CSV, and a single file is replaced.
@@ -144,7 +147,7 @@ func (c *copyTarget) apply(job *Job) error {
 		return errors.New("the CSV files in a new folder always have a header and commas, and later ones are like the first: remove HEADER and DELIMITER, or write one file")
 	case c.isFolder():
 		empties := c.overwrite != nil && *c.overwrite
-		if empties && !c.asksForFolder() { // DuckDB would touch no file
+		if empties && !c.asksForFolder() { // refuse, because in DuckDB this statement would delete no file
 			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
 		}
 		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Compression: c.ofParts}
@@ -179,7 +182,8 @@ func (c *copyTarget) isFolder() bool {
 	return c.asksForFolder() || endsAsFolder(c.path) || strings.HasPrefix(filepath.Base(c.path), "*.")
 }
 
-// compress gives a Parquet sink its options. The name of any other single file decides its compression.
+// compress sets the compression options of a Parquet sink. For a single file in any other format, the file's name
+// determines the compression.
 func (c *copyTarget) compress(sink *pb.Sink) error {
 	if sink.GetFormat() == pb.Format_FORMAT_PARQUET {
 		codecs := pb.ParquetCodec(0).Descriptor()

@@ -33,7 +33,8 @@ type Flags struct {
 	restarts bool
 	// fromFile is true if the job comes from a job file.
 	fromFile bool
-	// namesTopic is true if an argument makes a topic the input of a job that had none.
+	// namesTopic is true if a command-line argument names a Kafka topic as the input, and the job had no topic
+	// before.
 	namesTopic bool
 }
 
@@ -43,7 +44,8 @@ type jobFlag struct {
 	// field is the path of the JobSpec field that the flag sets, such as stages[].sql. It is empty if
 	// the flag sets several fields.
 	field string
-	// others are further fields that the flag's value can set. Errors and the reference name the flag for them.
+	// others are additional fields that the flag can set. Error messages and the reference show the flag's name
+	// for these fields too.
 	others []string
 	uses   []use
 	apply  func(spec *pb.JobSpec, parsed any)
@@ -69,7 +71,7 @@ func flag[T any](f *Flags, name, path, placeholder, usage string, parse func(str
 	value := settings.Func(placeholder, func(s string) error {
 		parsed, err := parse(s)
 		if stageField(path) == "" {
-			added.uses = nil // the last use has all values
+			added.uses = nil // keep only the last use, whose value includes the earlier ones
 		}
 		added.uses = append(added.uses, use{len(f.steps), parsed})
 		return err
@@ -222,9 +224,9 @@ func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	})
 }
 
-// JoinOptionalValues turns --shell bash into --shell=bash, and does the same for --python-batches pandas. These
-// values are optional, so the parser would take them for input files. An unsupported shell is joined too, for the
-// advice of parseShell.
+// JoinOptionalValues turns `--shell bash` into `--shell=bash`, and does the same for `--python-batches pandas`.
+// These values are optional, so the parser would otherwise treat them as input files. An unsupported shell is
+// joined too, so that parseShell can give advice about it.
 func JoinOptionalValues(args []string) []string {
 	shells := []string{"sh", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh"}
 	for i := 0; i+1 < len(args) && args[i] != "--" && args[i] != listMark; i++ {

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/runner"
 )
 
-// checkQueryInputs looks for the inputs of queries that concern the client: a missing input, the
-// result of a job, and pipes. It parses the queries only if they mention one of these.
+// checkQueryInputs handles the query inputs that the client must deal with: a missing input, the result of another
+// job, and pipes. It parses the queries only if they mention one of these.
 func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 	if catalog.Mentions(spec, jobspec.IsInputName) && catalog.LacksInput(ctx, spec) {
 		return catalog.ErrNoInput
@@ -42,7 +42,7 @@ func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 	return nil
 }
 
-// numberRange matches a range such as {000..099}, with which WebDataset names its shards.
+// numberRange matches a range such as {000..099}. WebDataset uses such ranges to name its shards.
 var numberRange = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(.*)\{(\d{1,9})\.\.(\d{1,9})\}(.*)$`) })
 
 // withRanges expands a quoted range in each path, as a shell would. A path that exists stays as it is.

@@ -23,21 +23,21 @@ import (
 type Job struct {
 	// Spec is the job's specification, already validated by jobspec.Check.
 	Spec *pb.JobSpec
-	// Queries are the queries from the command line, without those of a job file.
+	// Queries are the queries from the command line. They don't include the queries of a job file.
 	Queries Queries
-	// Files has the path of the job file, or those of the query files.
+	// Files holds the path of the job file, or the paths of the query files.
 	Files []string
 	// OutputFile is the path of a single output file, as in -o out.parquet. The client writes this file.
 	// The path is empty if the result goes to a folder or to standard output.
 	OutputFile string
 	// Overwrite allows the client to replace OutputFile.
 	Overwrite bool
-	// IfChanged is keep or restart if --if-changed is about the unfinished job that a local run continues.
+	// IfChanged is "keep" or "restart" if --if-changed applies to an unfinished job that a local run continues.
 	IfChanged string
 	// Format and CSV are the output's format and dialect, if a COPY statement names the output.
 	Format string
 	CSV    output.Dialect
-	// LocalTimeZone means that the user has named no time zone, so the job has this machine's.
+	// LocalTimeZone means that the user gave no time zone, so the job uses this machine's time zone.
 	LocalTimeZone bool
 	// Warning describes a likely mistake in the command line, or is empty.
 	Warning string

@@ -48,8 +48,8 @@ func resolveTopic(sink *pb.Sink) (err error) {
 	return err
 }
 
-// parseKafka reads kafka://[USER@]BROKERS/TOPICS[?PARAMETERS]. It accepts the parameters of the connection
-// and the named ones. Its errors don't quote the URL, which may hold a password.
+// parseKafka parses kafka://[USER@]BROKERS/TOPICS[?PARAMETERS]. It accepts connectionParameters, and the given
+// additional parameters. Its errors don't quote the URL, which may hold a password.
 func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 	k, rest := &pb.Kafka{}, strings.TrimPrefix(address, kafkaScheme)
 	if at := strings.LastIndex(beforeValues(rest), "@"); at >= 0 {
@@ -70,7 +70,8 @@ func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 	return k, setKafkaParameters(k, values, append(parameters, connectionParameters...))
 }
 
-// beforeValues cuts a URL at the first value of a parameter, which may be a URL with a user itself.
+// beforeValues returns the part of a URL before its first parameter value. A value may itself be a URL that
+// contains a user name.
 func beforeValues(address string) string {
 	path, query, _ := strings.Cut(address, "?")
 	name, _, _ := strings.Cut(query, "=")
@@ -80,7 +81,7 @@ func beforeValues(address string) string {
 // connectionParameters are valid for a source and for a sink.
 var connectionParameters = []string{"tls", "user", "mechanism", "token_url", "scope", "extensions"}
 
-// kafkaSpellings has our parameter for each setting of Kafka's own clients.
+// kafkaSpellings maps the settings of Kafka's own clients to our URL parameters.
 var kafkaSpellings = map[string]string{
 	"group.id":                            "group",
 	"schema.registry.url":                 "registry",
@@ -94,7 +95,7 @@ var kafkaSpellings = map[string]string{
 	"sasl.oauthbearer.extensions":         "extensions",
 }
 
-// kafkaVariables has the environment variable for each setting that doesn't belong in a job.
+// kafkaVariables maps each setting that doesn't belong in a job to the environment variable to use instead.
 var kafkaVariables = map[string]string{
 	"password":                       "MILLRACE_KAFKA_PASSWORD",
 	"sasl.password":                  "MILLRACE_KAFKA_PASSWORD",
@@ -111,7 +112,7 @@ var kafkaVariables = map[string]string{
 	"ssl.key.location":               "MILLRACE_KAFKA_KEY",
 }
 
-// kafkaElsewhere says what takes the place of some settings of other tools.
+// kafkaElsewhere maps some settings of other tools to advice on what to use instead.
 var kafkaElsewhere = map[string]string{
 	"auto.offset.reset": startsElsewhere, "scan.startup.mode": startsElsewhere,
 	"format": formatElsewhere, "value.format": formatElsewhere,
@@ -122,7 +123,7 @@ const (
 	formatElsewhere = "registry=URL alone reads Avro, Protobuf or JSON with a schema, and writes Avro; for other messages, give --format"
 )
 
-// securityProtocols has the value of tls for each of Kafka's security protocols.
+// securityProtocols maps each of Kafka's security protocols to the value of our tls parameter.
 var securityProtocols = map[string]string{"PLAINTEXT": "false", "SASL_PLAINTEXT": "false", "SSL": "true", "SASL_SSL": "true"}
 
 func setKafkaParameters(k *pb.Kafka, values url.Values, allowed []string) error {

@@ -108,7 +108,8 @@ func (f *Flags) csv() {
 // timeOfDay matches the parts of a strftime format that only a timestamp has.
 var timeOfDay = regexp.MustCompile(`%-?[HIMSTXc]`)
 
-// dateFormats adds --csv-date-format. A format with a time of day applies to timestamps, and any other to dates.
+// dateFormats adds --csv-date-format. A format with a time of day applies to timestamps. Any other format applies
+// to dates.
 func (f *Flags) dateFormats() {
 	const usage = "the strftime format of dates, such as %d.%m.%Y, or of timestamps, such as '%d.%m.%Y %H:%M' (repeatable)"
 	const date, timestamp = "source.csv.date_format", "source.csv.timestamp_format"
@@ -253,8 +254,8 @@ func batchStages(spec *pb.JobSpec) []*pb.Stage {
 	return stagesOf(&pb.JobSpec{Stages: pythonStages(spec)}, func(s *pb.Stage) bool { return s.GetPythonOptions().GetBatches() })
 }
 
-// columnStages returns the stages that run a program or a Python function. Of a job file, or of a mapper and a
-// reducer, it returns only the last.
+// columnStages returns the stages that run a program or a Python function. In a chain it returns all of them. For
+// a job file, or for a mapper and a reducer, it returns only the last one.
 func (f *Flags) columnStages(spec *pb.JobSpec) []*pb.Stage {
 	stages := processStages(spec)
 	if f.isChain() {

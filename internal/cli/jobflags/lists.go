@@ -17,8 +17,9 @@ import (
 // listMark precedes each list of values on the command line, as in GNU parallel.
 const listMark = ":::"
 
-// ProtectLists ends the flags of a command line before its first list, so that -1 or -rf is a value. It
-// refuses a value that is one of the command's flags, because the user may mean either.
+// ProtectLists inserts "--" before the first ::: list of a command line, so that a list value such as -1 or -rf is
+// not parsed as a flag. It refuses a value that is also one of the command's flags, because the user could mean
+// either.
 func ProtectLists(root *cobra.Command, args []string) ([]string, error) {
 	first := slices.Index(args, listMark)
 	if first < 1 || slices.Contains(args[:first], "--") {
@@ -29,7 +30,7 @@ func ProtectLists(root *cobra.Command, args []string) ([]string, error) {
 		return args, nil // running the command gives the same error
 	}
 	if before := flagNamed(cmd, args[first-1]); before != nil && before.NoOptDefVal == "" {
-		return args, nil // the mark is a flag's value
+		return args, nil // the ::: is the value of the preceding flag
 	}
 	for _, arg := range args[first:] {
 		if name, _, _ := strings.Cut(arg, "="); flagNamed(cmd, strings.TrimRight(name, "0123456789")) != nil || name == "--help" {
@@ -50,7 +51,8 @@ func flagNamed(cmd *cobra.Command, arg string) *pflag.Flag {
 	return nil
 }
 
-// listToLines turns the only list of a job that begins with a function into lines of text, one for each value.
+// listToLines converts a job's ::: list into lines of text, one for each value. It applies to a job that has a
+// single list, and whose first stage is a function.
 func listToLines(spec *pb.JobSpec) error {
 	s, stages := spec.GetSource(), spec.GetStages()
 	if len(s.GetLists()) != 1 || len(stages) == 0 {
@@ -68,7 +70,8 @@ func listToLines(spec *pb.JobSpec) error {
 	return nil
 }
 
-// notAnOption puts ./ before a value that begins with - and names a file, as `::: *` can give.
+// notAnOption prefixes a value with ./ if the value starts with a dash and names a file. `::: *` can produce such
+// values.
 func notAnOption(value string) string {
 	if !strings.HasPrefix(value, "-") {
 		return value

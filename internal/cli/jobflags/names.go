@@ -43,15 +43,17 @@ var Fields = sync.OnceValue(func() []Field {
 const workerFieldPrefix = "the job's "
 
 var (
-	// fieldOrData matches the path of a nested field, such as stages[0].sql, with its optional prefix. Its
-	// other alternatives consume the user's data: quoted text, an excerpt of a query, and a file's path.
+	// fieldOrData matches the path of a nested field, such as stages[0].sql, with its optional prefix. It also
+	// matches the user's data, so that paths inside that data are skipped: quoted text, an excerpt of a query, and
+	// a file's path.
 	fieldOrData = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\B'[^']*'|\nLINE .*|[\w.-]*[/-][\w./-]*|` +
 		`\b(` + workerFieldPrefix + `)?([a-z_]+(?:\[\d*\])?(?:\.[a-z_]+(?:\[\d*\])?)+)`)
 	// listIndex matches an index in a path, such as [0].
 	listIndex = regexp.MustCompile(`\[\d*\]`)
 )
 
-// respell replaces each field's path in a message, with its prefix. The result is only for display.
+// respell replaces each field path in a message, together with its prefix, by the result of the function name. The
+// result is only for display.
 func respell(message string, name func(prefix, path string) string) string {
 	return fieldOrData.ReplaceAllStringFunc(message, func(match string) string {
 		if parts := fieldOrData.FindStringSubmatch(match); parts[2] != "" {
@@ -74,7 +76,7 @@ func (f *Flags) translate(faults jobspec.Faults) jobspec.Faults {
 	return translated
 }
 
-// tableFields has the fields that resolveTable sets, with the fields from which it takes their values.
+// tableFields maps each field that resolveTable sets to the field that its value comes from.
 var tableFields = map[string]string{"sink.postgres.url": "sink.files.folder", "sink.postgres.if_exists": ifExistsPath}
 
 // displayName returns the name that error messages use for a job field, given the field's path. The

@@ -70,7 +70,7 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 	}
 }
 
-// Field paths in a worker's message get their flags. Similar text in a query stays unchanged.
+// Field paths in a worker's message get their flag names added. Similar text in a query stays unchanged.
 func TestWorkersNameFieldsThatHaveFlags(t *testing.T) {
 	err := processor.Fatal("raise the job's source.max_record_bytes, or the job's limits.max_spool_bytes: SELECT batch.bytes FROM batch")
 	want := "raise --max-record (source.max_record_bytes), or the job's limits.max_spool_bytes: SELECT batch.bytes FROM batch"
@@ -93,7 +93,7 @@ func TestEveryJobFlagSetsAField(t *testing.T) {
 			continue // they create whole stages, or remove a stream's options
 		}
 		if known.Flag == "keep-order" || known == (Field{Flag: "batch"}) {
-			continue // the first only undoes --unordered, and the second has further entries
+			continue // --keep-order only undoes --unordered, and --batch has one entry per field
 		}
 		fieldAt(known.Path) // panics for a wrong path
 		if other := taken[known.Path]; other != "" && known.Path != ifExistsPath {

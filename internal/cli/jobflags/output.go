@@ -43,11 +43,11 @@ func namesFolder(path string) bool {
 	return strings.Contains(location.Base(path), "*") || path != Stdout && !isFileName(path)
 }
 
-// ifExistsPath is the field of --overwrite, --append and their like.
+// ifExistsPath is the field that --overwrite, --append and similar flags set.
 const ifExistsPath = "sink.files.if_exists"
 
-// ifExists adds a switch that chooses what happens to an existing output. With =false, it takes back the
-// same choice of a job file.
+// ifExists adds a boolean flag that chooses what happens to an existing output. Setting the flag to false undoes
+// the same choice in a job file.
 func (f *Flags) ifExists(name string, choice pb.IfExists, usage string) {
 	f.boolean(name, ifExistsPath, usage).apply = func(spec *pb.JobSpec, on any) {
 		if on.(bool) {
@@ -58,7 +58,7 @@ func (f *Flags) ifExists(name string, choice pb.IfExists, usage string) {
 	}
 }
 
-// checkIfExists refuses two choices for an existing output.
+// checkIfExists returns an error if the user gave two conflicting flags, such as --append and --overwrite.
 func (f *Flags) checkIfExists() error {
 	var chosen []string
 	for _, flag := range f.all {
@@ -127,22 +127,24 @@ func (f *Flags) resolveOutput(job *Job) error {
 	return nil
 }
 
-// printsResult reports whether the flags have made a sink for standard output, which has only --overwrite.
+// printsResult reports whether a sink from the flags stands for standard output. Such a sink has no options other
+// than if_exists, as set by --overwrite.
 func printsResult(to *pb.Sink) bool {
 	files := to.GetFiles()
 	isPlain := proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()})
 	return isPlain && cmp.Or(files.GetFolder(), Stdout) == Stdout
 }
 
-// repeatsName reports whether the options only give the compression that a name such as out.csv.gz has.
+// repeatsName reports whether the options are redundant, because they only set the compression that a file name
+// such as out.csv.gz already implies.
 func repeatsName(o *pb.ParquetOptions, path string) bool {
 	named, plain := jobspec.CompressionOf(path)
 	return plain != path && o.GetRowGroupSize() == 0 && jobspec.ShortName(named) == jobspec.ShortName(o.GetCompression())
 }
 
-// resolveFolder divides an output such as out/*.csv.gz into the folder and the extension. It also lets
-// --compression apply to any format, because the folder's files may decide which that is.
-// A folder such as orders.delta is a Delta table.
+// resolveFolder splits an output such as out/*.csv.gz into the folder and the extension. It also applies
+// --compression to every format, because the folder's existing files may determine the format later. A folder such
+// as orders.delta is a Delta table.
 func (f *Flags) resolveFolder(sink *pb.Sink) error {
 	files := sink.GetFiles()
 	if name := location.Base(files.GetFolder()); strings.Contains(name, "*") && !endsAsFolder(files.GetFolder()) {

@@ -21,7 +21,7 @@ func embedModules(spec *pb.JobSpec) error {
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
 			continue
 		}
-		if location.IsURL(path) { // its imports would be missing
+		if location.IsURL(path) { // refuse a remote file, because its imports would be missing
 			return fmt.Errorf("the Python file %s must be local: download it", location.Redacted(path))
 		}
 		path = moduleFile(path)

@@ -16,7 +16,7 @@ import (
 // queryWord matches a word that nearly every query has.
 var queryWord = regexp.MustCompile(`(?i)\b(select|from)\b`)
 
-// queryStart matches the start of nearly every query, and of hardly any file's name.
+// queryStart matches the start of nearly every query, but hardly any file name.
 var queryStart = regexp.MustCompile(`(?i)^\s*((select|with)\s.*\bfrom|from\s+input)\b`)
 
 // IsQuery reports whether an argument is the text of a query, and not a path. A URL or the name of an
@@ -43,7 +43,7 @@ type Query struct {
 	Text string
 	// File is the path of the file that holds the text. It is empty if the user typed the text.
 	File string
-	// Explain is the EXPLAIN that the text has. The job gets the query without it.
+	// Explain is the kind of EXPLAIN that the text starts with. The job gets the query without the EXPLAIN.
 	Explain script.Explain
 }
 
@@ -63,11 +63,11 @@ func readQuery(arg string) (Query, error) {
 	return Query{Text: text, File: arg}, nil
 }
 
-// Queries has the query of each step of a command line. The other steps have an empty one.
+// Queries holds one Query for each step of a command line. The Query is empty if the step is not SQL.
 type Queries []Query
 
-// takeQueries reads the queries of a command line, and makes their text that of their steps. Without a flag
-// such as --sql or --command, the first argument can be the query. takeQueries returns the other arguments.
+// takeQueries reads the queries of a command line, and stores each query's text in its step. Without a flag such
+// as --sql or --command, the first argument can be the query. takeQueries returns the remaining arguments.
 func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err error) {
 	if !f.anyGiven(processorFlags...) && len(args) > 0 && IsSQL(args[0]) {
 		if err := f.cmd.Flags().Set("sql", args[0]); err != nil {
@@ -75,7 +75,8 @@ func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err erro
 		}
 		args = args[1:]
 	}
-	if len(f.steps) > 0 && len(args) > 0 && IsQuery(args[0]) && queryStart.MatchString(args[0]) { // its place in the chain is unknown
+	// Refuse a query without --sql here, because its position in the chain is unknown.
+	if len(f.steps) > 0 && len(args) > 0 && IsQuery(args[0]) && queryStart.MatchString(args[0]) {
 		return nil, nil, fmt.Errorf("%.60q looks like a query, but the job has another step: put --sql before it. Steps run in the order of their flags", args[0])
 	}
 	all = make(Queries, len(f.steps))
@@ -101,7 +102,7 @@ func (all Queries) files() (paths []string) {
 	return paths
 }
 
-// Explain returns the first EXPLAIN of the queries. It is about the whole job.
+// Explain returns the first EXPLAIN among the queries. It applies to the whole job.
 func (all Queries) Explain() (first script.Explain) {
 	for _, q := range all {
 		first = cmp.Or(first, q.Explain)
@@ -113,8 +114,8 @@ func (all Queries) Explain() (first script.Explain) {
 // the mistake. Dots stand for the omitted parts of a long line.
 var errorExcerpt = regexp.MustCompile(`(?m)^(LINE (\d+): (?:\.\.\.)?)(.*?)(?:\.\.\.)?\r?\n( *)\^`)
 
-// place returns the line and the column of the query at which an error from DuckDB points, counted from
-// 1. It returns 0 and 0 if the error quotes no part of the query.
+// place returns the line and the column in the query that a DuckDB error points to, counted from 1. It returns 0,
+// 0 if the error quotes no part of the query.
 func (q Query) place(message string) (line, column int) {
 	match := errorExcerpt.FindStringSubmatch(message)
 	if match == nil {
@@ -143,8 +144,8 @@ func (all Queries) WithPlace(message string) string {
 	return message
 }
 
-// placed returns the faults of a job that has these queries. If a query is from a file, its faults point
-// into that file.
+// placed returns a job's faults with their positions. If a query came from a file, its faults get a position in
+// that file.
 func (all Queries) placed(faults jobspec.Faults) jobspec.Faults {
 	for n, q := range all {
 		name := "the query"

@@ -22,7 +22,7 @@ func AddChanges(cmd *cobra.Command) *Flags {
 	f.all = slices.DeleteFunc(f.all, func(flag *jobFlag) bool { return flag.name != "env" && !limitsWholeJob(flag.field) })
 	for _, flag := range f.all {
 		defined := f.cmd.Flags().Lookup(flag.name)
-		defined.Usage, _, _ = strings.Cut(defined.Usage, " (default") // the default is the job's value
+		defined.Usage, _, _ = strings.Cut(defined.Usage, " (default") // in a retry, the default is the job's current value
 		cmd.Flags().AddFlag(defined)
 	}
 	f.cmd = cmd
@@ -33,7 +33,7 @@ func AddChanges(cmd *cobra.Command) *Flags {
 // limitsWholeJob reports whether a field is a limit that belongs neither to a stage nor to a stream.
 func limitsWholeJob(path string) bool {
 	isOfPart := strings.HasPrefix(path, "stages") || strings.HasPrefix(path, "follow")
-	if path == "" || path == "if_changed" || isOfPart { // a retry keeps its job's choice of files
+	if path == "" || path == "if_changed" || isOfPart { // if_changed is excluded because a retry reads the same files as its job
 		return false
 	}
 	return jobspec.ClassOf(fieldAt(path)) == pb.OptionClass_OPTION_CLASS_LIMIT
@@ -55,7 +55,7 @@ func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
 			r.Fields = append(r.Fields, flag.field)
 		}
 	}
-	r.Steps, _ = f.cmd.Flags().GetStringSlice(stepsFlag) // AddChanges has defined it
+	r.Steps, _ = f.cmd.Flags().GetStringSlice(stepsFlag) // can't fail: AddChanges has defined the flag
 	changesStep := len(r.Env) > 0 || slices.ContainsFunc(r.Fields, func(path string) bool { return stageField(path) != "" })
 	if len(r.Steps) > 0 && !changesStep {
 		return nil, errors.New("--step says which steps get a new -j, --rate, --retries, --timeout or --env: add one of these, or leave it out")
@@ -63,7 +63,7 @@ func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
 	return r, nil
 }
 
-// checkAlone checks a flag's value in a job to which every limit applies.
+// checkAlone validates a flag's value by itself. It applies the flag to a dummy job that supports every limit.
 func (flag *jobFlag) checkAlone() jobspec.Faults {
 	spec := queryOver(nil, "FROM input")
 	spec.Source.Kafka = &pb.Kafka{Brokers: []string{"broker"}, Topics: []string{"topic"}}

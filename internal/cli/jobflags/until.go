@@ -27,7 +27,8 @@ func (f *Flags) settleFollow(spec *pb.JobSpec) error {
 	return nil
 }
 
-// unfollow makes an ordinary job. It drops a job file's options for streams, and refuses such flags.
+// unfollow turns a stream into an ordinary job, for --until now. It drops the stream options of a job file, but
+// returns an error for stream flags on the command line.
 func (f *Flags) unfollow(spec *pb.JobSpec) error {
 	const tryStream = "to try a stream on the existing input, write --follow --dry-run in place of --until now"
 	for _, flag := range f.all {

@@ -6,16 +6,17 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Repeatable marks a value from Func as one that collects all uses of its flag, and returns it.
+// Repeatable marks a flag value from Func as repeatable, and returns it. Such a flag collects the values of all
+// its uses.
 func Repeatable(v pflag.Value) pflag.Value {
 	v.(*value).repeatable = true
 	return v
 }
 
-// BeginsStep marks a value from Func as one whose flag adds a step to a job.
+// BeginsStep marks a flag value from Func: each use of the flag adds a step to a job.
 func BeginsStep(v pflag.Value) { v.(*value).beginsStep = true }
 
-// OncePerStep marks a value from Func as one whose flag may be given again after each of several steps.
+// OncePerStep marks a flag value from Func: the flag may be given once after each step.
 func OncePerStep(v pflag.Value) { v.(*value).oncePerStep = true }
 
 // IsRepeatable reports whether a flag collects the values of all its uses.

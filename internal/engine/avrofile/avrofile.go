@@ -1,6 +1,6 @@
-// Package avrofile registers Avro's object container files as a format for input. Their records take the way of a
-// topic's messages, through package schema and the JSON reader, so that a schema gives the same columns in both.
-// A file is not split, because it has no index: only a pass over all of it would find its blocks.
+// Package avrofile registers Avro object container files as an input format. Their records are decoded like Kafka
+// messages, through package schema and the JSON reader, so a schema gives the same columns for a file as for a
+// topic. A file is never split: it has no index, so finding its blocks would take a full pass.
 package avrofile
 
 import (
@@ -28,7 +28,7 @@ func init() {
 	}, format.Codec{Read: read})
 }
 
-// batchTextBytes is about how much JSON text makes one record batch.
+// batchTextBytes is the approximate amount of JSON text in one record batch.
 const batchTextBytes = 1 << 20
 
 // file converts the records of one file.
@@ -39,7 +39,7 @@ type file struct {
 	schema  *arrow.Schema
 
 	block     []byte // the unread part of the current block
-	left      int64  // the records in block
+	left      int64  // the number of records left in block
 	converted int64  // the records so far
 }
 
@@ -62,7 +62,7 @@ func read(content *bufio.Reader) (array.RecordReader, error) {
 	return array.ReaderFromIter(f.schema, f.batches), nil
 }
 
-// batches yields the records. An error ends them.
+// batches yields the file's records. It stops after the first error.
 func (f *file) batches(yield func(arrow.RecordBatch, error) bool) {
 	var text []byte
 	for err := error(nil); err != io.EOF; {
@@ -87,7 +87,7 @@ func (f *file) batches(yield func(arrow.RecordBatch, error) bool) {
 	}
 }
 
-// appendRecord appends the next record as a line of JSON; io.EOF after the last one.
+// appendRecord appends the next record as a line of JSON. It returns io.EOF after the last record.
 func (f *file) appendRecord(text []byte) (_ []byte, err error) {
 	for f.left == 0 {
 		if len(f.block) > 0 {
@@ -104,7 +104,8 @@ func (f *file) appendRecord(text []byte) (_ []byte, err error) {
 	return append(text, '\n'), nil
 }
 
-// parseBinary is the reader's Fallback for the texts that package schema gives to bytes and durations.
+// parseBinary is the JSON reader's Fallback. It parses the text form that package schema uses for bytes and
+// durations.
 func parseBinary(typ string, text []byte, _ bool) ([]byte, bool) {
 	switch typ {
 	case "BLOB":
@@ -113,7 +114,7 @@ func parseBinary(typ string, text []byte, _ bool) ([]byte, bool) {
 		var v arrow.MonthDayNanoInterval
 		_, err := fmt.Sscanf(string(text), "%d months %d days %d milliseconds", &v.Months, &v.Days, &v.Nanoseconds)
 		v.Nanoseconds *= 1e6
-		span, _ := binary.Append(nil, binary.LittleEndian, v) // v has a fixed size
+		span, _ := binary.Append(nil, binary.LittleEndian, v) // can't fail: v has a fixed size
 		return span, err == nil
 	}
 	return nil, false

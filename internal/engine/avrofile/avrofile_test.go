@@ -29,7 +29,7 @@ func header(schema, codec string) string {
 
 func block(records int64, content string) string { return long(records) + sized(content) + marker }
 
-// valuesOf returns the first column's values in up to a number of record batches.
+// valuesOf returns the values of the first column, from at most the given number of record batches.
 func valuesOf(content string, batches int) (values []string, _ error) {
 	r, err := read(bufio.NewReader(strings.NewReader(content)))
 	if err != nil {
@@ -66,7 +66,7 @@ func codecs() []ocf.Codec {
 
 func TestBlocksBecomeBatches(t *testing.T) {
 	for i, codec := range codecs() {
-		count := []int{2500, batchTextBytes / 10, 2500}[i] // several blocks, and once several batches
+		count := []int{2500, batchTextBytes / 10, 2500}[i] // each count gives several blocks, and one gives several batches
 		values, err := valuesOf(numbers(t, count, codec), math.MaxInt)
 		if err != nil || len(values) != count {
 			t.Fatalf("%s: %d values, %v", codec.Name(), len(values), err)

@@ -21,20 +21,21 @@ const (
 	markerBytes = 16
 	// maxHeaderBytes limits the keys and values in a file's header, which has the schema.
 	maxHeaderBytes = 8 << 20
-	// maxBlockBytes limits a block, also when it is decompressed, and the JSON text of a record.
+	// maxBlockBytes limits the size of a block, before and after decompression. It also limits the JSON text of
+	// one record.
 	maxBlockBytes = 256 << 20
 )
 
 var errCutOff = errors.New("it ends too early")
 
-// container reads the blocks of a file. The library's reader only gives values as Go types, which lose some of
-// Avro's.
+// container reads the blocks of a file. The Avro library's reader is not used, because it converts values to Go
+// types, which can't represent all Avro types.
 type container struct {
 	in            *bufio.Reader
 	schema, codec string
 	marker        []byte
 	decompress    func(block []byte, limit int64) ([]byte, error) // nil before the first block
-	err           error                                           // the first one; later reads do nothing
+	err           error                                           // the first error; later reads do nothing
 }
 
 // openContainer reads a file's header.
@@ -79,10 +80,12 @@ func (c *container) next() (content []byte, records int64, err error) {
 		return nil, 0, c.err
 	case !bytes.Equal(marker, c.marker):
 		return nil, 0, errors.New("a block doesn't end with the file's sync marker")
-	case records < 0 || records > maxBlockBytes: // a record may have no bytes, so only this number ends the block
+	case records < 0 || records > maxBlockBytes: // records can have zero bytes, so the block's size doesn't limit their number
 		return nil, 0, fmt.Errorf("a block claims to have %d records", records)
 	}
-	if c.decompress == nil { // not with the header: a program that gets the file's path may know more codecs
+	// Look up the codec here and not in openContainer. A program that only gets the file's path may support more
+	// codecs than we do.
+	if c.decompress == nil {
 		if c.decompress, err = decompressorOf(c.codec); err != nil {
 			return nil, 0, err
 		}
@@ -93,7 +96,7 @@ func (c *container) next() (content []byte, records int64, err error) {
 	return content, records, nil
 }
 
-// check keeps the first error.
+// check records err, unless there was an earlier error.
 func (c *container) check(err error) {
 	if err == io.EOF || err == io.ErrUnexpectedEOF {
 		err = errCutOff
@@ -111,7 +114,7 @@ func (c *container) long() int64 {
 	return n
 }
 
-// sized reads a length, and as many bytes.
+// sized reads a length, and then that many bytes.
 func (c *container) sized(what string, limit int64) []byte {
 	size := c.long()
 	if size < 0 || size > limit {
@@ -120,7 +123,7 @@ func (c *container) sized(what string, limit int64) []byte {
 	return c.take(size)
 }
 
-// take reads n bytes. Its buffer grows with the bytes that really arrive.
+// take reads n bytes. It doesn't trust n: the buffer grows only as bytes arrive.
 func (c *container) take(n int64) []byte {
 	if c.err != nil {
 		return nil
@@ -131,7 +134,8 @@ func (c *container) take(n int64) []byte {
 	return taken.Bytes()
 }
 
-// decompressorOf returns the function for the blocks of a codec. It fails if their content exceeds a limit.
+// decompressorOf returns the function that decompresses the blocks of a codec. That function fails if a block's
+// content exceeds the given limit.
 func decompressorOf(name string) (_ func(block []byte, limit int64) ([]byte, error), err error) {
 	var codec ocf.Codec
 	switch name {
@@ -142,7 +146,7 @@ func decompressorOf(name string) (_ func(block []byte, limit int64) ([]byte, err
 			return readAll(bzip2.NewReader(bytes.NewReader(block)), limit)
 		}, nil
 	case "xz":
-		z, err := xz.NewReader(nil, xz.DefaultDictMax) // all blocks share its dictionary's memory
+		z, err := xz.NewReader(nil, xz.DefaultDictMax) // all blocks share this reader, to reuse its dictionary's memory
 		return func(block []byte, limit int64) ([]byte, error) {
 			if err := z.Reset(bytes.NewReader(block)); err != nil {
 				return nil, err

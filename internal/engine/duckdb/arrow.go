@@ -61,8 +61,8 @@ func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error
 	return batch, nil
 }
 
-// clearNullIndices zeroes the dictionary indices of an ENUM's NULLs, at any depth. DuckDB leaves any bytes there,
-// and Polars refuses an index outside the dictionary.
+// clearNullIndices zeroes the dictionary indices of NULLs in ENUM columns, at any depth. DuckDB leaves arbitrary
+// bytes there, and Polars rejects an index outside the dictionary.
 func clearNullIndices(d arrow.ArrayData) {
 	for _, child := range d.Children() {
 		clearNullIndices(child)
@@ -79,8 +79,8 @@ func clearNullIndices(d arrow.ArrayData) {
 	}
 }
 
-// takeError converts and frees the error data of a DuckDB function; nil if it has succeeded. Exceptions
-// arrive as JSON.
+// takeError converts the error data of a DuckDB function to an error, and frees the data. It returns nil if the
+// function succeeded. DuckDB reports exceptions as JSON.
 func takeError(data unsafe.Pointer) error {
 	failure := bindings.ErrorData{Ptr: data}
 	defer bindings.DestroyErrorData(&failure)

@@ -1,10 +1,10 @@
 package duckdb
 
-// unborrowed holds the instance of the last Borrow.
+// unborrowed holds the idle instance that the last Borrow left behind.
 var unborrowed = make(chan *DB, 1)
 
-// Borrow calls use with an instance that reads no file, and keeps that instance for the next call. Use may parse and
-// bind, but must change nothing.
+// Borrow calls the function use with an instance that can't read files, and keeps that instance for the next call.
+// The function may parse and bind queries, but must not change the instance.
 func Borrow(use func(*DB) error) (err error) {
 	var d *DB
 	select {

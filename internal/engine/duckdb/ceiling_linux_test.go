@@ -24,7 +24,7 @@ func TestComputedValuesStayBelowTheCeiling(t *testing.T) {
 			t.Errorf("%s: %v", query, err)
 		}
 	}
-	for range 8 { // freed memory counts no longer
+	for range 8 { // freed memory no longer counts
 		if _, err := db.Rows(t.Context(), "SELECT strlen(repeat(repeat('x', 1000), 100000 + range)) FROM range(1)"); err != nil {
 			t.Fatal(err)
 		}

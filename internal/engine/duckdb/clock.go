@@ -7,9 +7,9 @@ import (
 	"strings"
 )
 
-// clocks are the macros that hide DuckDB's functions which read the time. $ stands for a TIMESTAMPTZ.
-// The binder then decides what is a clock: keywords such as current_date, and DuckDB's own macros such as
-// ago, call these.
+// clocks defines macros that shadow DuckDB's functions for the current time. In a definition, $ stands for the
+// frozen TIMESTAMPTZ. Shadowing also covers indirect uses, because DuckDB's binder resolves keywords such as
+// current_date, and built-in macros such as ago, to these functions.
 var clocks = map[string]string{
 	"now":                    "() AS $",
 	"get_current_timestamp":  "() AS $",
@@ -20,12 +20,12 @@ var clocks = map[string]string{
 	"current_localtimestamp": "() AS CAST($ AS TIMESTAMP)",
 	"current_localtime":      "() AS CAST(CAST($ AS TIMESTAMP) AS TIME)",
 	"txid_current":           "() AS CAST(epoch_us($) AS UBIGINT)",
-	// The age of a time without a zone counts from midnight in UTC.
+	// For a timestamp without a time zone, age counts from midnight UTC.
 	"age": "(a, b) AS system.main.age(a, b), (t) AS system.main.age(" +
 		"CASE WHEN typeof(t) = 'TIMESTAMP WITH TIME ZONE' THEN CAST($ AS DATE) ELSE CAST(make_timestamp(epoch_us($)) AS DATE) END, t)",
 }
 
-// clockMacros are DuckDB's own macros that call a clock.
+// clockMacros are DuckDB's built-in macros that read the current time.
 var clockMacros = []string{"ago", "pg_conf_load_time", "pg_postmaster_start_time"}
 
 // IsClock reports whether a call of a function reads the time. The name is in lower case.
@@ -36,7 +36,8 @@ func IsClock(function string, arguments int) bool {
 	return clocks[function] != "" || slices.Contains(clockMacros, function)
 }
 
-// FreezeClocks returns the statements after which an instance's clocks show one time.
+// FreezeClocks returns statements that make an instance's time functions, such as now(), always return the given
+// time.
 func FreezeClocks(unixMicros int64) string {
 	var statements strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(clocks)) {

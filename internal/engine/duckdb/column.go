@@ -18,12 +18,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// column is a column of a stream as DuckDB reads it. Columns are converted one by one, because
-// duckdb_data_chunk_from_arrow lets only the first vector own the memory of all.
+// column converts one column of a stream for DuckDB. Columns are converted one at a time, because
+// duckdb_data_chunk_from_arrow makes the first vector the sole owner of all columns' memory.
 type column struct {
 	name      string
 	conn      bindings.Connection
-	alone     arrow.DataType // a struct of this column, in its plain type
+	alone     arrow.DataType // a struct type whose only field is this column, in its plain type
 	converted unsafe.Pointer // DuckDB's form of that struct's schema
 	duck      bindings.LogicalType
 }
@@ -60,8 +60,8 @@ func (c *column) learn(field arrow.Field) (err error) {
 	return c.convert(none, func(v bindings.Vector) { c.duck = bindings.VectorGetColumnType(v) })
 }
 
-// convert calls use with a vector that shares the memory of some plain values. The memory lives as long
-// as the vector, or one that refers to it.
+// convert calls the function use with a vector that shares the memory of values, which must be plain. The memory
+// stays valid as long as the vector exists, or any vector that refers to it.
 func (c *column) convert(values arrow.Array, use func(bindings.Vector)) error {
 	data := array.NewData(c.alone, values.Len(), []*memory.Buffer{nil}, []arrow.ArrayData{values.Data()}, 0, 0)
 	defer data.Release()
@@ -69,7 +69,7 @@ func (c *column) convert(values arrow.Array, use func(bindings.Vector)) error {
 	defer batch.Release()
 	var out cdata.CArrowArray
 	cdata.ExportArrowArray(batch, &out, nil)
-	defer cdata.ReleaseCArrowArray(&out) // unless DuckDB has taken it
+	defer cdata.ReleaseCArrowArray(&out) // does nothing if DuckDB has taken ownership
 	var chunk bindings.DataChunk
 	failure := C.duckdb_data_chunk_from_arrow(c.conn.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)), c.converted, &chunk.Ptr)
 	if err := takeError(failure); err != nil {

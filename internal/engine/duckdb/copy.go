@@ -11,10 +11,11 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
-// copyRows writes rows of the most common kinds straight into a vector, which takes half the time of
-// Arrow's C interface. It returns false for all others.
+// copyRows copies rows of the most common types directly into a vector, which takes half as long as using Arrow's
+// C interface. It returns false if it doesn't support the values.
 func copyRows(out bindings.Vector, values arrow.Array, from, to int) bool {
-	if values.Data().NullN() != 0 { // may be unknown; values.NullN would count, and threads share values
+	// The count may be unknown. Avoid values.NullN, which would compute it while other threads share the array.
+	if values.Data().NullN() != 0 {
 		return false
 	}
 	switch values := values.(type) {
@@ -42,7 +43,7 @@ type inlineString [2]uint64
 
 const maxInline = 12
 
-// inlineMasks keep the bytes of a string of each length.
+// inlineMasks has, for each length, a mask that keeps the bytes of a string of that length.
 var inlineMasks = func() (masks [maxInline + 1]inlineString) {
 	for n := range masks {
 		masks[n] = inlineString{(1<<(8*min(n, 4)) - 1) << 32, 1<<(8*max(n-4, 0)) - 1}
@@ -50,7 +51,7 @@ var inlineMasks = func() (masks [maxInline + 1]inlineString) {
 	return masks
 }()
 
-// inlineStrings returns false if a string is too long to be inlined.
+// inlineStrings converts Arrow strings to inline strings. It returns false if a string is too long to be inlined.
 func inlineStrings(out []inlineString, ends []int32, text []byte) bool {
 	for i, end := range ends[1:] {
 		size, rest := uint(end-ends[i]), text[ends[i]:]

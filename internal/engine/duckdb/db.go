@@ -36,15 +36,15 @@ type statement struct {
 	bindings.PreparedStatement
 	kept   bool // it is in DB.prepared
 	seeded bool // its plan holds the seed of a sample, so a second run would draw the same rows
-	ran    bool // once at least
+	ran    bool // it has run at least once
 	reads  int  // how often it reads an attached stream
 }
 
 // maxPrepared is how many prepared queries an instance keeps.
 const maxPrepared = 8
 
-// Close ends the instance and frees all that it has. No query may be running. An instance with an
-// abandoned statement stays open, because that statement still runs.
+// Close closes the instance and frees its resources. No query may be running. An instance with an abandoned
+// statement stays open, because that statement is still running.
 func (d *DB) Close() error {
 	if d.Abandoned() {
 		return nil
@@ -58,8 +58,9 @@ func (d *DB) Close() error {
 	return nil
 }
 
-// Snapshot returns a second connection, which keeps seeing the present content of a table's database. It doesn't
-// see temporary tables. Call release in place of its Close, and before the instance is closed.
+// Snapshot returns a second connection that keeps seeing the current content of a table's database, even after
+// later changes. The connection doesn't see temporary tables. Call release instead of the connection's Close, and
+// before closing the instance.
 func (d *DB) Snapshot(ctx context.Context, table string) (_ *DB, release func(), _ error) {
 	second := &DB{threads: d.threads, prepared: map[string]*statement{}}
 	if bindings.Connect(d.db, &second.conn) == bindings.StateError {
@@ -94,7 +95,7 @@ func (d *DB) forget() {
 // Abandoned reports whether a statement has exceeded its Limits. The instance can't be used any more.
 func (d *DB) Abandoned() bool { return d.watchdog.abandoned != nil }
 
-// limited calls do within the context's Limits, if the instance plans.
+// limited calls do. If the instance has Options.Plans, the call is subject to the context's Limits.
 func (d *DB) limited(ctx context.Context, do func()) error {
 	if !d.plans && !d.Abandoned() {
 		do()
@@ -137,7 +138,7 @@ func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string
 }
 
 func (d *DB) rows(ctx context.Context, query string, args []string) ([][]string, error) {
-	result, err := d.query(ctx, query, args, len(args) > 0) // queries with arguments are few, and recur
+	result, err := d.query(ctx, query, args, len(args) > 0) // keep queries with arguments prepared: they are few, and recur
 	if err != nil {
 		return nil, err
 	}
@@ -151,7 +152,7 @@ func (d *DB) rows(ctx context.Context, query string, args []string) ([][]string,
 			row := make([]string, batch.NumCols())
 			for c, column := range batch.Columns() {
 				if column.IsValid(i) {
-					row[c] = strings.Clone(column.ValueStr(i)) // the batch's memory is DuckDB's
+					row[c] = strings.Clone(column.ValueStr(i)) // copy the string, because DuckDB owns the batch's memory
 				}
 			}
 			rows = append(rows, row)

@@ -20,7 +20,7 @@ var ErrNotBuilt = errors.New("this build has no SQL: build with cgo and a C++ co
 // query may read it once.
 const StreamFunction = "millrace_stream"
 
-// tableParameter makes StreamFunction return an attached table.
+// tableParameter is the named parameter of StreamFunction that selects an attached table instead of the stream.
 const tableParameter = "of_table"
 
 // TableCall returns the SQL that scans an attached table.
@@ -28,34 +28,34 @@ func TableCall(name string) string {
 	return fmt.Sprintf("%s(%s := %s)", StreamFunction, tableParameter, QuoteString(name))
 }
 
-// GuessedRows is how many rows DuckDB expects of a stream of unknown size.
+// GuessedRows is the row count that DuckDB assumes for a stream of unknown size.
 const GuessedRows = 1 << 20
 
 // Options limit what an instance may read and use.
 type Options struct {
 	// AllowedFolders hold the files that queries may read. Links that lead out of them are refused.
 	AllowedFolders []string
-	// TempDir is where queries spill; they can't if it is empty. DuckDB creates it on first use. Queries may read
-	// all files in it, so each instance needs its own.
+	// TempDir is the folder to which queries spill. If it is empty, they can't spill. DuckDB creates the folder on
+	// first use. Queries may read all files in it, so each instance needs its own folder.
 	TempDir string
-	// Plans means that the instance only parses and binds queries. Its statements have Limits, and it gets
-	// its Settings only from DB.EndPlanning.
+	// Plans means that the instance only parses and binds queries. Its statements are subject to Limits. Its
+	// Settings are applied later, by DB.EndPlanning.
 	Plans bool
 	Settings
 }
 
-// Settings are the options that give no access to files.
+// Settings are the options that don't affect file access.
 type Settings struct {
-	// Threads that a query may use, with the caller's; 1 if 0.
+	// Threads is the number of threads that a query may use, including the caller's. Zero means 1.
 	Threads int
-	// MemoryBytes limits the instance's data; most of the machine if 0.
+	// MemoryBytes limits the memory for the instance's data. Zero means most of the machine's memory.
 	MemoryBytes int64
 	// MaxTempBytes limits what is spilled; no limit if 0.
 	MaxTempBytes int64
 	// TimeZone is an IANA name; UTC if empty.
 	TimeZone string
-	// KeepFooters caches the metadata of Parquet files. DuckDB misses a change of a file that keeps its
-	// size, and the second of its modification time.
+	// KeepFooters caches the metadata of Parquet files. DuckDB then doesn't notice a changed file if its size is
+	// the same and its modification time is in the same second.
 	KeepFooters bool
 	// Progress turns DB.Progress on.
 	Progress bool

@@ -13,16 +13,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// interval is duckdb_interval.
+// interval mirrors the C struct duckdb_interval.
 type interval struct {
 	months, days int32
 	micros       int64
 }
 
-// maxIntervalMicros is the longest time that Arrow's intervals hold, as nanoseconds: 292 years.
+// maxIntervalMicros is the longest Arrow interval, in microseconds. Arrow stores nanoseconds in an int64, which is
+// enough for 292 years.
 const maxIntervalMicros = math.MaxInt64 / 1000
 
-// checkIntervals fails for an interval that DuckDB's export to Arrow would let overflow.
+// checkIntervals returns an error if an interval would overflow in DuckDB's export to Arrow.
 func checkIntervals(chunk bindings.DataChunk, schema *arrow.Schema) error {
 	for i := range schema.NumFields() {
 		f := schema.Field(i)
@@ -48,7 +49,7 @@ func overflows(v bindings.Vector, t arrow.DataType, rows bindings.IdxT) bool {
 		}
 	case *arrow.FixedSizeListType:
 		return overflows(bindings.ArrayVectorGetChild(v), t.Elem(), rows*bindings.IdxT(t.Len()))
-	case arrow.ListLikeType: // a map too, whose elements are structs
+	case arrow.ListLikeType: // includes maps, whose elements are structs
 		return overflows(bindings.ListVectorGetChild(v), t.Elem(), bindings.ListVectorGetSize(v))
 	case *arrow.StructType:
 		for i, f := range t.Fields() {

@@ -8,21 +8,22 @@ import (
 	"time"
 )
 
-// DuckDB can't be interrupted while it parses or binds a statement, and a short text can make that take
-// for ever: each level of CASE x WHEN … WHEN … doubles the work. So a statement that only plans runs in
-// a goroutine of its own, which is abandoned at a limit. Only the end of the process stops that goroutine.
+// DuckDB can't be interrupted while it parses or binds a statement, and even a short statement can take forever:
+// each nested CASE x WHEN … WHEN … doubles the work. So each planning statement runs in its own goroutine, which
+// is abandoned if it exceeds a limit. An abandoned goroutine runs until the process ends.
 
-// Limits are the limits of each statement of an instance with Options.Plans.
+// Limits apply to each statement of an instance with Options.Plans.
 type Limits struct {
-	// Time is the most processor time; 0 for no limits at all.
+	// Time is the maximum CPU time. Zero turns off all limits.
 	Time time.Duration
 	// MemoryBytes is how much the process's peak memory may grow; 0 for no limit.
 	MemoryBytes int64
-	// Exceeded is called before the statement returns its error. It may be nil.
+	// Exceeded is called when a statement exceeds a limit, before the statement returns its error. It may be nil.
 	Exceeded func(error)
 }
 
-// DefaultLimits apply without WithLimits. Usual statements take milliseconds. A program may change them at its start.
+// DefaultLimits apply unless the context comes from WithLimits. Typical statements take only milliseconds. A
+// program may change DefaultLimits at startup.
 var DefaultLimits = Limits{Time: 10 * time.Second, MemoryBytes: 1 << 30}
 
 type limitsKey struct{}
@@ -32,14 +33,14 @@ func WithLimits(ctx context.Context, l Limits) context.Context {
 	return context.WithValue(ctx, limitsKey{}, l)
 }
 
-// WithoutLimit is for a statement that reads files, or grows with their number. Any SQL of a user in it
-// must have been planned within the limits before.
+// WithoutLimit returns a context without limits. Use it for a statement that reads files, or whose cost grows with
+// the number of files. Any user SQL in the statement must already have been planned within the limits.
 func WithoutLimit(ctx context.Context) context.Context { return WithLimits(ctx, Limits{}) }
 
 // checkEvery is the interval at which the limits are checked.
 const checkEvery = 50 * time.Millisecond
 
-// patience is how many times longer than Limits.Time a statement may take on a busy machine.
+// patience is the factor by which a statement's wall-clock time may exceed Limits.Time on a busy machine.
 const patience = 4
 
 // watchdog applies the limits to the statements of one instance.
@@ -75,7 +76,8 @@ func (w *watchdog) run(ctx context.Context, do func()) error {
 	return w.abandoned
 }
 
-// await waits for the end of a statement, and repeats its panic. It returns the limit that was exceeded first, or "".
+// await waits until a statement ends or exceeds a limit. It returns a description of the exceeded limit, or "". If
+// the statement panicked, await panics too.
 func (l Limits) await(done <-chan any) (exceeded string) {
 	check, first := time.NewTicker(checkEvery), measure()
 	defer check.Stop()

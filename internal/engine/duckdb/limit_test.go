@@ -31,7 +31,7 @@ func TestPlanningIsAbandonedAtItsLimit(t *testing.T) {
 	}
 }
 
-// A statement that waits for a processor is like one that sleeps.
+// The test simulates a statement that waits for a CPU by one that sleeps.
 func TestWaitingStatementGetsMoreTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limits := Limits{Time: time.Minute}

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb/startup"
 )
 
-// Open starts a locked instance: it reads only the allowed folders, loads no extension, and its options can't
-// be changed. The program gets all its instances here.
+// Open starts a locked instance: it reads only the allowed folders, loads no extensions, and its options can't be
+// changed. All instances outside tests come from Open.
 func Open(o Options) (*DB, error) {
 	d, err := OpenUnlocked()
 	if err != nil {
@@ -37,7 +37,8 @@ func Open(o Options) (*DB, error) {
 	return d, nil
 }
 
-// plannerSettings may change in an instance with Options.Plans. None of them names a file.
+// plannerSettings are the settings that can still be changed in an instance with Options.Plans. None of them names
+// a file.
 var plannerSettings = []string{
 	"disabled_optimizers", "storage_compatibility_version",
 	"threads", "TimeZone", "parquet_metadata_cache", "enable_progress_bar", "enable_progress_bar_print", "memory_limit", "max_temp_directory_size",
@@ -60,8 +61,8 @@ func (s Settings) statements() string {
 	return statements
 }
 
-// EndPlanning prepares an instance with Options.Plans to run queries, without Limits. It reads no more files
-// than before.
+// EndPlanning prepares an instance with Options.Plans to run queries, without Limits. The set of files that the
+// instance may read stays the same.
 func (d *DB) EndPlanning(ctx context.Context, s Settings) error {
 	d.threads, d.plans = s.Threads, false
 	return d.Exec(ctx, s.statements())

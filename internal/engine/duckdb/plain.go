@@ -57,7 +57,7 @@ func plainType(t arrow.DataType) arrow.DataType {
 	case *arrow.SparseUnionType:
 		codes := make([]arrow.UnionTypeCode, t.NumFields())
 		for i := range codes {
-			codes[i] = arrow.UnionTypeCode(i) // DuckDB takes a code for the index of its field
+			codes[i] = arrow.UnionTypeCode(i) // DuckDB assumes that a type code is the index of its field
 		}
 		return arrow.SparseUnionOf(plainFields(t), codes)
 	case arrow.ExtensionType:
@@ -73,7 +73,7 @@ func plainField(f arrow.Field) arrow.Field {
 	if f.Metadata.Equal(reader.JSONText) && f.Type.ID() == arrow.STRING {
 		f.Metadata = jsonType
 	}
-	return format.BareGeometry(f) // DuckDB can look a coordinate system up only within a query
+	return format.BareGeometry(f) // DuckDB can look up a coordinate system only within a query
 }
 
 func plainFields(t arrow.NestedType) []arrow.Field {
@@ -175,7 +175,7 @@ func plainLists(a array.ListLike) (arrow.Array, error) {
 	return nest(a, arrow.Int32Traits.CastToBytes(offsets), elements)
 }
 
-// errLongLists means that an int32 can't count the elements of one vector's lists.
+// errLongLists means that the lists in one vector have too many elements for an int32.
 var errLongLists = errors.New("the lists of 2048 rows have more than 2^31 elements")
 
 // plainViews copies the elements of list views, which may be in any order.
@@ -209,8 +209,8 @@ func children(n int, child func(int) arrow.Array) []arrow.Array {
 	return all
 }
 
-// nest rebuilds a nested array over plain copies of some children. Second is the buffer after the
-// validity bitmap; nil if the type has none.
+// nest rebuilds a nested array from plain copies of the given children. The argument second is the buffer that
+// follows the validity bitmap, or nil if the type has no such buffer.
 func nest(a arrow.Array, second []byte, children ...arrow.Array) (arrow.Array, error) {
 	parts := make([]arrow.ArrayData, len(children))
 	for i, child := range children {

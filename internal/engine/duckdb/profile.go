@@ -4,7 +4,7 @@ package duckdb
 
 import bindings "github.com/duckdb/duckdb-go-bindings"
 
-// profiled makes DuckDB record the names of the operators of each query.
+// profiled is the profiling setting that makes DuckDB record the operator names of each query.
 const profiled = `{"OPERATOR_NAME": "true"}`
 
 // joinsRanges reports whether a plan has an inequality join. Running such a plan twice breaks the

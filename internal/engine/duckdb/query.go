@@ -34,13 +34,14 @@ func (d *DB) Query(ctx context.Context, query string) (*Result, error) {
 	return d.query(ctx, query, nil, false)
 }
 
-// Again is Query for a statement that will run again over other records, and so stays prepared.
+// Again is like Query, but keeps the statement prepared. Use it for a statement that will run again over other
+// records.
 func (d *DB) Again(ctx context.Context, query string) (*Result, error) {
 	return d.query(ctx, query, nil, true)
 }
 
 func (d *DB) query(ctx context.Context, query string, args []string, keep bool) (*Result, error) {
-	if ctx.Err() != nil { // a short query would end before the interrupt reaches it
+	if ctx.Err() != nil { // check first, because a short query would finish before the interrupt arrives
 		return nil, context.Cause(ctx)
 	}
 	d.lock.Lock()
@@ -78,10 +79,11 @@ func (r *Result) start(query string, args []string, keep bool) error {
 	return err
 }
 
-// sampleClause matches a query that takes a sample. A match in a string only costs time.
+// sampleClause matches a query that takes a sample. A false match inside a string literal is harmless, and only
+// costs time.
 var sampleClause = regexp.MustCompile(`(?i)(USING\s+|TABLE)SAMPLE\b`)
 
-// prepare returns a prepared query. If too many are kept, it drops them all.
+// prepare returns a prepared query. If the cache of prepared queries is full, it empties the cache.
 func (d *DB) prepare(query string, keep bool) (*statement, error) {
 	if s := d.prepared[query]; s != nil {
 		return s, nil
@@ -156,7 +158,8 @@ func (r *Result) Close() {
 	r.db.lock.Unlock()
 }
 
-// interruptAgain is the time between interrupts. A query that is about to start misses one.
+// interruptAgain is the interval at which an interrupt is repeated. Repeating is necessary because a query that is
+// just about to start misses the interrupt.
 const interruptAgain = 5 * time.Millisecond
 
 // interruptOn interrupts the connection's query when ctx ends, until release is called.
@@ -189,7 +192,7 @@ func orCancelled(ctx context.Context, err error) error {
 	return err
 }
 
-// errorKinds gives the kind for the words that DuckDB's messages begin with.
+// errorKinds maps the first words of DuckDB's error messages to error kinds.
 var errorKinds = map[string]Kind{
 	"Out of Memory": KindMemory, "Permission": KindPermission, "INTERRUPT": KindInterrupt, "IO": KindIO,
 	"INTERNAL": KindInternal, "FATAL": KindInternal, "NullPointer": KindInternal,

@@ -18,14 +18,15 @@ import (
 // vectorRows is how many rows DuckDB handles at a time.
 var vectorRows = int64(bindings.VectorSize())
 
-// readAhead is how many batches wait for a query, so that it rarely waits for their producer.
+// readAhead is the number of batches that are buffered for a query, so that the query rarely waits for the
+// producer.
 const readAhead = 4
 
-// errReread is a query that reads a stream twice.
+// errReread is the error for a query that reads a stream twice.
 var errReread = errors.New("a stream of records can be read once")
 
-// Stream is a stream of records for a query. DuckDB asks for them from threads of its own, so
-// a goroutine produces them: an iterator can't be pulled from a thread that called in from C.
+// Stream is a stream of records for a query. A separate goroutine produces the records, because DuckDB asks for
+// them from its own threads, and a Go iterator can't be pulled from a thread that called in from C.
 type Stream struct {
 	// Rows is the expected number of rows, for [DB.Attach]; GuessedRows if 0.
 	Rows int64
@@ -34,19 +35,20 @@ type Stream struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
 	schema  *arrow.Schema // nil when there are no records
-	columns []*column     // since it was attached
-	// project returns records with only some columns; nil if the records have all.
+	columns []*column     // set when the stream is attached
+	// project returns records with only the given columns. It is nil if the records always have all columns.
 	project func(ctx context.Context, columns []int) processor.Records
 
 	lock    sync.Mutex
-	started bool              // a query reads it
-	wanted  []wantedColumn    // by the query
-	batch   arrow.RecordBatch // what is being read
-	at      int64             // the next row of it
+	started bool              // a query has started to read the stream
+	wanted  []wantedColumn    // the columns that the query reads
+	batch   arrow.RecordBatch // the batch that is being read
+	at      int64             // the index of the next row in batch
 	err     error             // set before batches is closed
 }
 
-// wantedColumn gives a column's index in the stream's schema, in its batches, and in DuckDB's chunks.
+// wantedColumn holds a column's three indexes: in the stream's schema, in the stream's batches, and in DuckDB's
+// chunks.
 type wantedColumn struct{ schema, batch, chunk int }
 
 // NewStream starts a stream and waits for its first batch.
@@ -61,8 +63,8 @@ func NewStream(ctx context.Context, records processor.Records) (*Stream, error) 
 	return s, s.err
 }
 
-// NewProjectedStream returns a stream that produces only the columns that its query reads. When
-// the query starts, project gets their indexes in the schema, and returns records with just those.
+// NewProjectedStream returns a stream that produces only the columns that its query reads. When the query starts,
+// the function project gets the schema indexes of those columns, and returns records with just those columns.
 func NewProjectedStream(ctx context.Context, schema *arrow.Schema, project func(ctx context.Context, columns []int) processor.Records) *Stream {
 	s := &Stream{schema: schema, project: project}
 	s.ctx, s.cancel = context.WithCancel(ctx)
@@ -74,7 +76,7 @@ func (s *Stream) start(records processor.Records) {
 	go s.produce(s.ctx, records)
 }
 
-// produce hands batches over until they or the query's patience end.
+// produce sends batches to the query until the records end or ctx is cancelled.
 func (s *Stream) produce(ctx context.Context, records processor.Records) {
 	defer close(s.batches)
 	defer recovered(&s.err)
@@ -124,13 +126,12 @@ func sameLayout(a, b arrow.Field) bool {
 	return slices.EqualFunc(x.Fields(), b.Type.(arrow.NestedType).Fields(), sameLayout)
 }
 
-// Schema of the records; nil when there are none.
+// Schema returns the schema of the records, or nil if there are none.
 func (s *Stream) Schema() *arrow.Schema { return s.schema }
 
-// Close ends the stream, waits for its producer and drops what it holds. The
-// query that reads it must have ended. Afterwards Err is why its records ended
-// early, and context.Canceled where the query did not want them all; nil when
-// they were all read.
+// Close ends the stream, waits for its producer, and releases the buffered batches. The query that reads the
+// stream must have ended. Afterwards, Err returns nil if all records were read, context.Canceled if the query
+// stopped reading early, or else the error that ended the records.
 func (s *Stream) Close() {
 	s.cancel()
 	if s.batch != nil {
@@ -148,11 +149,11 @@ func (s *Stream) Close() {
 	s.columns = nil
 }
 
-// Err is why the records ended early, once the stream is closed.
+// Err returns the reason why the records ended early. Call it after Close.
 func (s *Stream) Err() error { return s.err }
 
-// rows is a batch, to be released, and which of its rows are next, for one
-// vector; nil at the end.
+// rows returns the next rows, at most one vector's worth, as the range [from, to) of a batch. The caller releases
+// the batch. At the end of the stream, the batch is nil.
 func (s *Stream) rows() (batch arrow.RecordBatch, from, to int64, err error) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -170,9 +171,8 @@ func (s *Stream) rows() (batch arrow.RecordBatch, from, to int64, err error) {
 	return s.batch, from, s.at, nil
 }
 
-// Attach makes StreamFunction give a stream's records, which must have a
-// schema, until another stream is attached. The stream is closed after the
-// query that reads it.
+// Attach makes StreamFunction return a stream's records, until another stream is attached. The stream must have a
+// schema. Close the stream only after the query that reads it has ended.
 func (d *DB) Attach(s *Stream) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -188,8 +188,7 @@ func (d *DB) Attach(s *Stream) error {
 	return err
 }
 
-// Reads tells how often a query over an attached stream would read it. The query is prepared
-// then for [DB.Again].
+// Reads returns how many times a query would read the attached stream. The query stays prepared for [DB.Again].
 func (d *DB) Reads(query string) (int, error) {
 	d.lock.Lock()
 	defer d.lock.Unlock()

@@ -18,8 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// poison is memory in which everything is overwritten once it is released, so
-// that whoever still reads it finds out.
+// poison is an allocator that overwrites memory when it is freed, so that a use after free shows up as wrong data.
 type poison struct{ memory.GoAllocator }
 
 func (p *poison) Free(b []byte) {
@@ -28,8 +27,8 @@ func (p *poison) Free(b []byte) {
 	}
 }
 
-// streamed is a type of column: how a value is written in JSON, to make it, and
-// how DuckDB prints it. Each is a format of a number.
+// streamed describes a column type for the tests. The field json builds a value from JSON, and text is how DuckDB
+// prints that value. Both are format strings that take a number.
 type streamed struct {
 	arrow      arrow.DataType
 	json, text string
@@ -78,8 +77,8 @@ var streamedTypes = map[string]streamed{
 		{Name: "s", Type: pairType, Nullable: true}}, []arrow.UnionTypeCode{7, 5}), `[7, %d]`, "%d"},
 }
 
-// streamQueries each give every row's number and value: as it comes, after a
-// sort, out of a hash join and out of a hash aggregate.
+// streamQueries each return every row's number and value: directly, after a sort, after a hash join, and after a
+// hash aggregate.
 var streamQueries = []string{
 	"SELECT n, CAST(c AS VARCHAR) FROM millrace_stream()",
 	"SELECT n, CAST(c AS VARCHAR) FROM (FROM millrace_stream() ORDER BY n DESC LIMIT 1000000)",
@@ -91,8 +90,8 @@ var streamQueries = []string{
 // streamValues.
 const streamRows, streamValues = 4500, 700
 
-// TestStreamKeepsRecords reads records of every type whose memory is overwritten
-// as soon as it is released.
+// TestStreamKeepsRecords reads records of every type, with an allocator that overwrites memory as soon as it is
+// released.
 func TestStreamKeepsRecords(t *testing.T) {
 	for threads, queries := range map[int][]string{1: streamQueries[:2], 4: streamQueries} {
 		db := openLocked(t, Options{Settings: Settings{Threads: threads}})
@@ -106,8 +105,8 @@ func TestStreamKeepsRecords(t *testing.T) {
 	}
 }
 
-// TestVectorsKeepRecords looks at a vector when the records are released, and
-// the vectors of all other columns are gone.
+// TestVectorsKeepRecords checks that a vector stays valid after its records are released, and the vectors of all
+// other columns are destroyed.
 func TestVectorsKeepRecords(t *testing.T) {
 	db := open(t)
 	batch := streamedTypes["uint64"].batch(t, 0, 3)
@@ -156,7 +155,7 @@ func checkStream(t *testing.T, db *DB, kind streamed, query string) {
 	}
 }
 
-// TestUnreadableColumns says which column it is that a query can't read.
+// TestUnreadableColumns checks that the error names the column that a query can't read.
 func TestUnreadableColumns(t *testing.T) {
 	db := open(t)
 	for _, kind := range []arrow.DataType{
@@ -172,7 +171,7 @@ func TestUnreadableColumns(t *testing.T) {
 	}
 }
 
-// TestStreamWithoutRows has columns all the same, whatever their names are.
+// TestStreamWithoutRows checks that a stream without rows still has columns, whatever their names are.
 func TestStreamWithoutRows(t *testing.T) {
 	db := open(t)
 	var fields []arrow.Field
@@ -247,7 +246,7 @@ func (k streamed) want(n int) string {
 	return formatOf(k.text, n%streamValues)
 }
 
-// format writes n into a text that may have no place for it.
+// formatOf formats n with a format string that may have no verb for it.
 func formatOf(text string, n int) string {
 	if !strings.Contains(text, "%") {
 		return text
@@ -255,8 +254,7 @@ func formatOf(text string, n int) string {
 	return fmt.Sprintf(text, n)
 }
 
-// records are slices out of the middle of larger batches, and empty ones among
-// them. Nobody else keeps them.
+// records yields slices from the middle of larger batches, including empty slices. It keeps no reference to them.
 func (k streamed) records(t *testing.T) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for from, size := 0, 0; from < streamRows; from, size = from+size, min(size+2500, streamRows-from-size) {
@@ -272,7 +270,7 @@ func (k streamed) records(t *testing.T) processor.Records {
 	}
 }
 
-// batch is the rows [from, to).
+// batch returns a record batch with the rows [from, to).
 func (k streamed) batch(t *testing.T, from, to int) arrow.RecordBatch {
 	var numbers, values []string
 	for n := from; n < to; n++ {
@@ -302,8 +300,7 @@ func fromJSON(t *testing.T, kind arrow.DataType, values []string) arrow.Array {
 	return a
 }
 
-// A query that stays prepared answers over one stream after another, also where DuckDB can't run
-// its plan twice.
+// A query that stays prepared can run over one stream after another, even if DuckDB can't run its plan twice.
 func TestAgain(t *testing.T) {
 	db := openLocked(t, Options{})
 	if err := db.Exec(t.Context(), "CREATE TEMP TABLE ranges AS SELECT 10 * i AS low, 10 * i + 10 AS high, i FROM range(10000) t(i)"); err != nil {

@@ -15,12 +15,12 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
-// streams is what an instance's table function of streams works on.
+// streams is the state of an instance's StreamFunction.
 type streams struct {
 	threads int
 	handle  unsafe.Pointer // nil until the function is registered
 	current *Stream
-	rows    int64 // that prepared queries expect of the current stream
+	rows    int64 // the row count that the prepared queries assume for the current stream
 	binds   int   // how often the function was bound to the current stream
 	tables  map[string]*Table
 }
@@ -49,7 +49,7 @@ func millraceStreamDrop(handle unsafe.Pointer) {
 	C.free(handle)
 }
 
-// registerStreams makes the table function, once.
+// registerStreams registers StreamFunction with the instance, unless that has already happened.
 func (d *DB) registerStreams() error {
 	if d.streams.handle != nil {
 		return nil
@@ -73,7 +73,7 @@ func (d *DB) registerStreams() error {
 	return nil
 }
 
-// free drops what C's side of the instance holds.
+// free releases the C resources of s.
 func (s *streams) free() {
 	if s.handle != nil {
 		millraceStreamDrop(s.handle)
@@ -81,7 +81,7 @@ func (s *streams) free() {
 	}
 }
 
-// streamsOf are the streams that a callback's extra info stands for.
+// streamsOf returns the streams that a callback's extra info points to.
 func streamsOf(extra unsafe.Pointer) *streams { return valueOf(extra).(*streams) }
 
 //export millraceStreamBind
@@ -109,7 +109,8 @@ func millraceStreamBind(p unsafe.Pointer) {
 	}
 }
 
-// table returns the attached table with a name; nil if there is none. A user's query can pass any value.
+// table returns the attached table with the given name, or nil if there is none. The name may be any value,
+// because it can come from a user's query.
 func (s *streams) table(name bindings.Value) *Table {
 	if bindings.IsNullValue(name) {
 		return nil
@@ -152,7 +153,7 @@ func (s *Stream) begin(columns []int) error {
 	var known []int
 	for i, c := range columns {
 		if c < 0 || c >= len(s.columns) {
-			continue // a query that only counts asks for a column that is not there
+			continue // a query that only counts rows asks for a nonexistent column
 		}
 		w := wantedColumn{schema: c, batch: c, chunk: i}
 		if s.project != nil {
@@ -178,7 +179,7 @@ func millraceStreamNext(p, out unsafe.Pointer) {
 	}
 }
 
-// next fills a chunk with the next rows; it stays empty at the end.
+// next fills a chunk with the next rows. At the end of the stream, it leaves the chunk empty.
 func (s *Stream) next(out bindings.DataChunk) (err error) {
 	defer recovered(&err)
 	batch, from, to, err := s.rows()

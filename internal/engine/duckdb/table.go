@@ -10,21 +10,21 @@ import (
 	"sync"
 )
 
-// Table is records that queries may scan several times. Each scan reads its own stream.
+// Table is a source of records that queries may scan several times. Each scan reads its own stream.
 type Table struct {
 	rows    int64
-	columns []*column // since it was attached; the scans share them
+	columns []*column // set when the table is attached; shared by all scans
 
 	lock    sync.Mutex
 	open    func() (*Stream, error) // nil once the table is closed
 	first   *Stream                 // gives the schema, and serves the first scan
-	scans   map[*Stream]bool        // that are running
+	scans   map[*Stream]bool        // the running scans
 	scanned bool                    // the first scan has begun
 	err     error
 }
 
-// NewTable returns a table of about the given number of rows. The first scan reads first, which must have a
-// schema. Later scans call open.
+// NewTable returns a table of about the given number of rows. The first scan reads the stream first, which must
+// have a schema. Each later scan calls open to get a new stream.
 func NewTable(rows int64, first *Stream, open func() (*Stream, error)) *Table {
 	return &Table{rows: rows, first: first, open: open, scans: map[*Stream]bool{}}
 }
@@ -42,7 +42,7 @@ func (d *DB) AttachTable(name string, t *Table) (err error) {
 	return err
 }
 
-// scan is one reading of a table.
+// scan is one pass over a table.
 type scan struct {
 	*Stream
 	table *Table
@@ -70,7 +70,7 @@ func (t *Table) scan() (_ scan, err error) {
 	return scan{s, t}, nil
 }
 
-// end stops the scan, unless its table has done so.
+// end stops the scan, unless Table.Close has already stopped it.
 func (s scan) end() {
 	s.table.lock.Lock()
 	defer s.table.lock.Unlock()

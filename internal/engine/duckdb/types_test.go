@@ -13,11 +13,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// lossy are the types whose values plain Arrow can't give back.
+// lossy are the types whose values don't survive a round trip through plain Arrow.
 var lossy = map[string]bool{"UHUGEINT": true, "TIME WITH TIME ZONE": true, "BIT": true}
 
-// TestTypesCrossArrow takes the least, the greatest and no value of every type
-// through Arrow to another instance, and back to their type.
+// TestTypesCrossArrow sends the minimum, the maximum and NULL of every type through Arrow to another instance, and
+// converts them back to their type.
 func TestTypesCrossArrow(t *testing.T) {
 	from, to := open(t), open(t)
 	columns, err := from.Describe(t.Context(), "FROM test_all_types()")

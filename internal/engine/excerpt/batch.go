@@ -26,7 +26,7 @@ type Batch struct {
 	folder *Folder
 	lock   sync.Mutex
 	uses   []use
-	halves bool // a half of the batch may need fewer excerpts
+	halves bool // halving the batch may reduce the excerpts that it needs
 }
 
 type use struct {
@@ -34,7 +34,7 @@ type use struct {
 	unfinished bool // see release
 }
 
-// Request says what is fetched of some parts.
+// Request describes which data of some parts to fetch, and how the data will be used.
 type Request struct {
 	// Selection is nil for all columns and rows. Requests share excerpts if they have the same pointer.
 	Selection *workpb.Selection
@@ -55,7 +55,8 @@ func (b *Batch) Close() {
 	b.uses = nil
 }
 
-// Keep makes the batch's excerpts outlast it, for the batches into which it will be split.
+// Keep keeps the batch's excerpts after the batch is closed. Call it if the batch will be split, so that the
+// smaller batches can reuse the excerpts.
 func (b *Batch) Keep() {
 	b.folder.disk.lock.Lock()
 	defer b.folder.disk.lock.Unlock()
@@ -64,7 +65,7 @@ func (b *Batch) Keep() {
 	}
 }
 
-// WithURLs makes a message name the objects in place of their excerpts.
+// WithURLs replaces the paths of excerpts in a message with the URLs of their objects.
 func (b *Batch) WithURLs(message string) string {
 	for _, u := range b.uses {
 		message = strings.ReplaceAll(message, u.path, u.object.url)
@@ -72,17 +73,19 @@ func (b *Batch) WithURLs(message string) string {
 	return message
 }
 
-// fewBlocks is the size of a batch that halving may not help: even two rows can lie in two blocks.
+// fewBlocks is the number of blocks up to which halving a batch may not help, because even two rows can lie in two
+// different blocks.
 const fewBlocks = 2
 
 // roomWait is how long a batch waits for other batches to release excerpts.
 const roomWait = time.Minute
 
-// Fetch replaces the remote parts of Parquet files with parts of complete excerpts, in the same order. These
-// are read by their Path. They may lack rows that fail the selection's condition.
+// Fetch downloads excerpts for the remote parts of Parquet files, and returns local parts in the same order. Read
+// a local part by its Path. It may lack rows that fail the selection's condition.
 //
-// Without room, a large divisible batch fails like a query that spills too much, and so is halved. Any other
-// batch waits for room, unless it holds some for which others may wait.
+// If the disk has no room, a large divisible batch fails like a query that spills too much, and is then halved.
+// Any other batch waits for room. The exception is a batch that already holds excerpts: it fails, because other
+// batches may be waiting for its room.
 func (b *Batch) Fetch(ctx context.Context, parts []processor.Part, r Request) ([]processor.Part, error) {
 	disk, holdsRoom := b.folder.disk, len(b.uses) > 0
 	waiting, cancel := context.WithTimeout(ctx, roomWait)
@@ -118,7 +121,7 @@ func (b *Batch) bytes() (n int64) {
 	return n
 }
 
-// fetch returns the local parts, by part and block.
+// fetch returns the local parts, indexed by remote part and then by block.
 func (b *Batch) fetch(ctx context.Context, parts []processor.Part, r Request) ([][][]processor.Part, error) {
 	if _, err := b.folder.Path(); err != nil {
 		return nil, err
@@ -161,7 +164,7 @@ func (b *Batch) fetch(ctx context.Context, parts []processor.Part, r Request) ([
 	return local, cmp.Or(files.Wait(), blocks.Wait(), context.Cause(ctx))
 }
 
-// remotePart is some rows of an object.
+// remotePart is a range of rows in a remote object.
 type remotePart struct {
 	processor.Part
 	rows   span
@@ -170,7 +173,7 @@ type remotePart struct {
 }
 
 func openPart(ctx context.Context, part processor.Part) (p remotePart, err error) {
-	if p.Part, p.rows = part, (span{part.FromRow, part.ToRow}); part.Whole { // a stream's table doesn't know its rows
+	if p.Part, p.rows = part, (span{part.FromRow, part.ToRow}); part.Whole { // the parts of a stream's table have no row counts
 		p.rows = span{0, math.MaxInt64}
 	}
 	if p.object, err = part.Object(); err == nil {
@@ -179,7 +182,8 @@ func openPart(ctx context.Context, part processor.Part) (p remotePart, err error
 	return p, err
 }
 
-// fetchBlock returns a part's rows in one block; no part if none of them can match.
+// fetchBlock returns a part's rows in one block as a local part. The result is empty if none of the rows can
+// match.
 func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r Request) ([]processor.Part, error) {
 	first, last := block[0], block[len(block)-1]
 	e := b.folder.disk.use(key{b.folder, p.footer.of, first.firstRow, r.Selection}, r.Again)
@@ -199,7 +203,7 @@ func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r R
 	}}, nil
 }
 
-// fill writes the excerpt's file, unless another batch has.
+// fill writes the excerpt's file, unless another batch has already written it.
 func (e *excerpt) fill(ctx context.Context, p remotePart, block []group) error {
 	defer linkwait.For(ctx, &e.link)()
 	ctx = linkwait.With(ctx, &e.link)
@@ -228,7 +232,7 @@ func (e *excerpt) fill(ctx context.Context, p remotePart, block []group) error {
 	return nil
 }
 
-// rowsBefore converts a row's number in the object to one in the excerpt.
+// rowsBefore converts a row number in the object to a row number in the excerpt.
 func (e *excerpt) rowsBefore(row int64) (n int64) {
 	for _, s := range e.rows {
 		n += min(max(row, s.from), s.to) - s.from
@@ -236,7 +240,7 @@ func (e *excerpt) rowsBefore(row int64) (n int64) {
 	return n
 }
 
-// floats is Part.Floats.
+// floats implements Part.Floats for an excerpt.
 func (e *excerpt) floats() []string {
 	file, err := os.Open(e.path)
 	if err != nil {

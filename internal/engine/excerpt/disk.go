@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxUnfinished is how many unused excerpts a folder keeps because batches have read only some of their rows.
+// maxUnfinished is the maximum number of partly read excerpts that a folder keeps for later batches.
 const maxUnfinished = 8
 
 // Disk holds the excerpts of a worker. It is safe for concurrent use.
@@ -26,11 +26,11 @@ type Disk struct {
 	// MaxBytes limits the size of all excerpts; no limit if 0.
 	MaxBytes int64
 
-	lock     sync.Mutex // also for all folders
+	lock     sync.Mutex // also guards all folders of the disk
 	excerpts map[key]*excerpt
 	bytes    int64
 	made     int           // the number of files so far
-	released chan struct{} // closed when a use ends; nil unless a batch has waited for that
+	released chan struct{} // closed when an excerpt is released; nil unless a batch has waited for room
 }
 
 // Folder holds the excerpts of one step. Only that step's instances of DuckDB may read it.
@@ -55,13 +55,13 @@ type excerpt struct {
 	// The disk's lock guards these.
 	users int
 	bytes int64
-	stays bool // until its folder closes or its room is needed
-	kept  bool // as stays, but only until its next use
+	stays bool // keep the excerpt until its folder closes or its room is needed
+	kept  bool // like stays, but only until the excerpt's next use
 
-	link     linkwait.Meter // of the fill, for which other users wait too
-	turn     chan struct{}  // full while a user checks or writes the rest
+	link     linkwait.Meter // meters fill, which other users wait for too
+	turn     chan struct{}  // a lock: full while a user checks or writes the fields below
 	complete bool
-	rows     []span // as in layout; without any, there is no file
+	rows     []span // as in layout.rows; if empty, the excerpt has no file
 }
 
 // Folder returns a new folder, which the caller closes.
@@ -98,7 +98,8 @@ func (f *Folder) forgetAll() {
 	}
 }
 
-// use returns an excerpt, which may be new. It exists until its release.
+// use returns the excerpt for a key, and creates it if necessary. The excerpt exists at least until the matching
+// release.
 func (d *Disk) use(k key, stays bool) *excerpt {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -114,7 +115,8 @@ func (d *Disk) use(k key, stays bool) *excerpt {
 	return e
 }
 
-// release ends a use. Unfinished means that other batches have further rows of the excerpt.
+// release ends one use of an excerpt. The argument unfinished means that other batches will read more rows of the
+// excerpt.
 func (d *Disk) release(e *excerpt, unfinished bool) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -134,16 +136,16 @@ func (d *Disk) release(e *excerpt, unfinished bool) {
 	}
 }
 
-// remove deletes an excerpt, unless that has happened. The caller holds the lock.
+// remove deletes an excerpt, unless it is already deleted. The caller holds the lock.
 func (d *Disk) remove(e *excerpt) {
 	if d.excerpts[e.key] == e {
 		delete(d.excerpts, e.key)
 	}
-	_ = os.Remove(e.path) // a file that stays goes with its folder
+	_ = os.Remove(e.path) // if this fails, the file is removed with its folder
 	d.bytes, e.bytes = d.bytes-e.bytes, 0
 }
 
-// reserve counts an excerpt's size. It removes unused excerpts to make room.
+// reserve reserves disk space for an excerpt. It removes unused excerpts to make room.
 func (d *Disk) reserve(e *excerpt, size int64) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -168,7 +170,7 @@ func (d *Disk) reserve(e *excerpt, size int64) error {
 	return nil
 }
 
-// awaitRoom waits until the excerpts in use leave room for a size, and reports whether they do.
+// awaitRoom waits until size bytes fit beside the excerpts that are in use. It returns false if ctx ends first.
 func (d *Disk) awaitRoom(ctx context.Context, size int64) bool {
 	for size <= d.MaxBytes && ctx.Err() == nil {
 		room, released := d.room()
@@ -183,7 +185,8 @@ func (d *Disk) awaitRoom(ctx context.Context, size int64) bool {
 	return false
 }
 
-// room returns the bytes that no batch uses, and a channel that closes when they may have grown.
+// room returns the number of bytes that no batch uses, and a channel that is closed when that number may have
+// grown.
 func (d *Disk) room() (bytes int64, released <-chan struct{}) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -199,7 +202,7 @@ func (d *Disk) room() (bytes int64, released <-chan struct{}) {
 	return bytes, d.released
 }
 
-// crowdedError says that an excerpt would fit without the others.
+// crowdedError means that an excerpt would fit on the disk, but other excerpts take up the room.
 type crowdedError struct {
 	error
 	size int64

@@ -1,9 +1,9 @@
-// Package excerpt fetches what a query needs of Parquet files in buckets and on web servers, into small local
-// Parquet files that DuckDB reads by path. It decides which row groups can't match, which bytes are requested,
-// and how long they are kept. The planner decides which columns and conditions count.
+// Package excerpt fetches the parts of remote Parquet files that a query needs, from buckets and web servers. It
+// writes them into small local Parquet files, which DuckDB reads by path. It decides which row groups can't match,
+// which bytes are requested, and how long they are kept. The planner decides which columns and conditions apply.
 //
-// An excerpt has some row groups of one file, the chunks of the selected columns, and a footer of its own. It
-// has no holes that could pass for data: its footer places all other chunks far beyond its end.
+// An excerpt holds some row groups of one file, with only the chunks of the selected columns, and has its own
+// footer. The footer places the missing chunks far beyond the excerpt's end, so they can't be mistaken for data.
 package excerpt
 
 import (
@@ -27,18 +27,20 @@ import (
 
 // The sizes are in bytes.
 const (
-	// blockBytes is the size from which neighbouring row groups are one excerpt, counting all columns.
+	// blockBytes is the minimum size of a block, counting all columns. A block is a run of adjacent row groups
+	// that become one excerpt.
 	blockBytes = 4 << 20
-	// nearBytes is the largest gap between the chunks of one request.
+	// nearBytes is the largest gap between two chunks that are still fetched in one request.
 	nearBytes = 32 << 10
 	// requestBytes is the largest request.
 	requestBytes = 8 << 20
 )
 
-// dataPerMetadata enlarges the blocks of a file with a large schema or much metadata, which each excerpt repeats.
+// dataPerMetadata is the minimum ratio of a block's size to the size of the file's schema and metadata. Each
+// excerpt repeats that metadata, so a file with a lot of it gets larger blocks.
 const dataPerMetadata = 8
 
-// absent is the offset of the chunks that an excerpt lacks.
+// absent is the offset that an excerpt's footer gives to the missing chunks.
 const absent = 1 << 60
 
 // LacksColumn reports whether DuckDB has failed because it needs a column that was not selected.
@@ -46,7 +48,7 @@ func LacksColumn(err error) bool {
 	return err != nil && strings.Contains(err.Error(), "attempted range: ["+strconv.FormatInt(absent, 10))
 }
 
-// span is the bytes or the rows [from, to) of a file.
+// span is the range [from, to) of a file's bytes or rows.
 type span struct{ from, to int64 }
 
 func (s span) size() int64 { return s.to - s.from }
@@ -55,7 +57,7 @@ func (s span) holds(inner span) bool {
 	return s.from <= inner.from && inner.from <= inner.to && inner.to <= s.to
 }
 
-// blocks divides the row groups among excerpts, and returns those that have any of some rows. The division is
+// blocks groups the row groups into blocks, and returns the blocks that overlap the given rows. The grouping is
 // the same for all batches, so that they can share excerpts.
 func (f *Footer) blocks(rows span) (blocks [][]group) {
 	first, bytes, repeated := 0, int64(0), int64(0)
@@ -77,9 +79,9 @@ func (f *Footer) blocks(rows span) (blocks [][]group) {
 
 // layout is the content of an excerpt.
 type layout struct {
-	rows   []span  // of the row groups that may match
-	ranges []span  // of the object, ascending
-	places []int64 // of each range in the excerpt, and then of the footer
+	rows   []span  // the rows of the row groups that may match
+	ranges []span  // the byte ranges to fetch from the object, ascending
+	places []int64 // the offset of each range in the excerpt, and then the footer's offset
 	footer []byte
 }
 
@@ -100,7 +102,8 @@ func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, er
 		}
 		kept, l.rows = append(kept, g), append(l.rows, span{stored.firstRow, stored.firstRow + stored.rows})
 		for _, i := range wanted {
-			// Old writers understate a chunk's size, so it lasts until the file's next part.
+			// Old writers understate a chunk's size, so extend the chunk to where the next part of the file
+			// starts.
 			next, _ := slices.BinarySearch(f.starts, g.chunks[i].to)
 			chunks = append(chunks, span{g.chunks[i].from, f.starts[next]})
 		}
@@ -157,7 +160,7 @@ func (l *layout) place(offset int64) int64 {
 	return l.places[i] + offset - l.ranges[i].from
 }
 
-// requests counts the requests for chunks of the whole process.
+// requests limits the concurrent requests for chunks, across the whole process.
 var requests = semaphore.NewWeighted(bucket.Requests)
 
 // write makes an excerpt's file. The footer comes last, so that the file is invalid until all chunks are complete.

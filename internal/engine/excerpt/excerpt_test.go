@@ -38,7 +38,7 @@ func check(t testing.TB, err error) {
 	}
 }
 
-// numbers returns an uncompressed file whose column n counts its rows.
+// numbers returns an uncompressed Parquet file whose column n holds the row numbers.
 func numbers(t testing.TB, groups, rows int64) []byte {
 	values := array.NewInt64Builder(memory.DefaultAllocator)
 	for n := range groups * rows {
@@ -84,7 +84,7 @@ func TestRequestsAndFiles(t *testing.T) {
 		from, to int64
 		again    bool
 		requests int64
-		left     int // files
+		left     int // the number of files that remain
 	}{
 		{"a small file comes whole", small, 0, 0, false, 1, 0},
 		{"its footer is cached", small, 0, 0, false, 0, 0},
@@ -137,7 +137,7 @@ func TestBatchesWithoutRoom(t *testing.T) {
 	})
 }
 
-// A batch that follows a failed one doesn't get its incomplete file.
+// A batch that follows a failed batch doesn't get that batch's incomplete file.
 func TestFailedCopy(t *testing.T) {
 	content, folder := numbers(t, 1, smallFile/4), (&Disk{Parent: t.TempDir()}).Folder()
 	s, errCut := serve(content), errors.New("cut")
@@ -235,7 +235,7 @@ func FuzzFooter(f *testing.F) {
 	})
 }
 
-// These are statistics that DuckDB doesn't write, and so the comparisons with it don't meet.
+// DuckDB never writes these statistics, so the tests that compare with DuckDB don't cover them.
 func TestStatisticsOfOtherWriters(t *testing.T) {
 	of := func(low, high any) (b bounds) {
 		b.min, _ = binary.Append(nil, binary.LittleEndian, low)
@@ -272,7 +272,8 @@ func TestStatisticsOfOtherWriters(t *testing.T) {
 	}
 }
 
-// DuckDB reads the same from an excerpt of a file's last column, and of all its columns, as from the file.
+// DuckDB reads the same values from an excerpt as from the original file. The test tries an excerpt of the last
+// column, and one of all columns.
 func TestFilesOfOtherWriters(t *testing.T) {
 	if longtest.Skip(t); !duckdb.Built {
 		t.Skip(duckdb.ErrNotBuilt)

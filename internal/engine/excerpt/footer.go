@@ -17,15 +17,17 @@ import (
 
 // The sizes are in bytes.
 const (
-	// tailBytes is the first request for a footer. A file of up to smallFile is fetched whole instead.
+	// tailBytes is the size of the first request for a footer. A file of up to smallFile bytes is fetched whole
+	// instead.
 	tailBytes, smallFile = 64 << 10, 256 << 10
-	// maxFooter limits one footer, and the sum of the large ones that are being read.
+	// maxFooter limits the size of one footer, and the total size of the large footers that are being read at
+	// once.
 	maxFooter = 128 << 20
-	// cachedBytes limits the footers that a process keeps, beside the latest.
+	// cachedBytes limits the total size of the footers that a process caches, not counting the latest footer.
 	cachedBytes = 64 << 20
 )
 
-// magic begins and ends a Parquet file. The trailer has the footer's size and the magic.
+// A Parquet file begins and ends with magic. The file's trailer consists of the footer's size and the final magic.
 const (
 	magic        = "PAR1"
 	trailerBytes = 8
@@ -36,11 +38,12 @@ type Footer struct {
 	of identity
 	// tail is the file's last bytes, which include the footer.
 	tail []byte
-	// fields are the footer's own, as they are encoded.
+	// fields are the footer's top-level fields, still encoded.
 	fields []field
 	leaves []leaf
 	groups []group
-	// starts has the offsets at which any part of the file begins, ascending. The last is the footer's.
+	// starts holds the start offsets of all parts of the file, such as chunks, in ascending order. The last offset
+	// is the footer's.
 	starts []int64
 }
 
@@ -67,7 +70,8 @@ func (f *Footer) Rows() (all int64, groups []int64) {
 // Empty returns a Parquet file with the same schema and metadata, and no rows.
 func (f *Footer) Empty() []byte { return append([]byte(magic), f.encode(nil, 0)...) }
 
-// Empty is Footer.Empty for a local file of some size. Unlike ReadFooter, it neither checks nor caches the row groups.
+// Empty is like Footer.Empty, but for a local file of the given size. Unlike ReadFooter, it neither checks nor
+// caches the row groups.
 func Empty(file io.ReaderAt, size int64) ([]byte, error) {
 	f := &Footer{of: identity{size: size}, tail: make([]byte, trailerBytes)}
 	if n, err := file.ReadAt(f.tail, size-trailerBytes); n < trailerBytes {
@@ -87,7 +91,7 @@ func Empty(file io.ReaderAt, size int64) ([]byte, error) {
 	return f.Empty(), nil
 }
 
-// copy writes some bytes of the file. It requests those that the tail lacks.
+// copy writes a range of the file to a writer. It requests the bytes that are not already in f.tail.
 func (f *Footer) copy(ctx context.Context, o processor.Object, s span, to io.Writer) error {
 	tailStart := o.Size - int64(len(f.tail))
 	if s.from < tailStart {
@@ -99,7 +103,7 @@ func (f *Footer) copy(ctx context.Context, o processor.Object, s span, to io.Wri
 	return err
 }
 
-// extendTail makes the tail a number of bytes long.
+// extendTail fetches more bytes, so that f.tail has the given size.
 func (f *Footer) extendTail(ctx context.Context, o processor.Object, size int64) error {
 	tail := bytes.NewBuffer(make([]byte, 0, size+bytes.MinRead))
 	err := f.copy(ctx, o, span{o.Size - size, o.Size}, tail)
@@ -107,11 +111,12 @@ func (f *Footer) extendTail(ctx context.Context, o processor.Object, size int64)
 	return err
 }
 
-// largeFooters counts the bytes of the footers that need a second request, while they are read.
+// largeFooters limits the total size of the large footers that are being read. A footer is large if it needs a
+// second request.
 var largeFooters = semaphore.NewWeighted(maxFooter)
 
-// ReadFooter returns an object's footer, from the process's cache or with at most two requests. An invalid
-// one is a failure of class FATAL.
+// ReadFooter returns an object's footer, from the process's cache or with at most two requests. An invalid footer
+// causes a failure of class FATAL.
 func ReadFooter(ctx context.Context, o processor.Object) (*Footer, error) {
 	f := &Footer{of: identity{o.URL, o.Version, o.Size}}
 	if known := footers.get(f.of); known != nil {
@@ -161,7 +166,7 @@ func (f *Footer) read(ctx context.Context, o processor.Object) error {
 	return nil
 }
 
-// encodedSize reads the trailer.
+// encodedSize returns the size of the encoded footer, as stated in the trailer.
 func (f *Footer) encodedSize() (int64, error) {
 	if bytes.HasSuffix(f.tail, []byte("PARE")) {
 		return 0, errEncrypted
@@ -188,7 +193,7 @@ func (f *Footer) memory() int {
 	return 1<<10 + cap(f.tail) + 8*cap(f.starts) + 64*(cap(f.leaves)+cap(f.groups))
 }
 
-// footerCache keeps the footers that were used last.
+// footerCache is an LRU cache of footers.
 type footerCache struct {
 	lock   sync.Mutex
 	byUse  list.List // of *Footer; the latest is in front

@@ -7,8 +7,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// storedSelection returns a selection with the names that a table's file has for the columns. The file is nil
-// unless it belongs to a Delta or Iceberg table.
+// storedSelection translates the column names in a selection to the names that a table's data file uses. The
+// argument file is nil unless the file belongs to a Delta or Iceberg table.
 func storedSelection(s *workpb.Selection, file *processor.LakeFile) *workpb.Selection {
 	if s == nil || file == nil {
 		return s
@@ -22,8 +22,9 @@ func storedSelection(s *workpb.Selection, file *processor.LakeFile) *workpb.Sele
 	return stored
 }
 
-// storedCondition renames the columns in a condition. Every row passes the test of a missing column, because the
-// file may have another column of that name.
+// storedCondition translates the column names in a condition to their stored names. A test of a column that the
+// file lacks is replaced by one that every row passes, because the file may have an unrelated column with that
+// name.
 func storedCondition(c *workpb.Condition, mapping *processor.Mapping) *workpb.Condition {
 	stored := &workpb.Condition{Operator: c.GetOperator(), Value: c.GetValue()}
 	for _, operand := range c.GetOperands() {
@@ -40,8 +41,8 @@ func storedCondition(c *workpb.Condition, mapping *processor.Mapping) *workpb.Co
 	return stored
 }
 
-// renumbered returns a table's file whose deleted rows have their numbers in the excerpt. These differ from the
-// object's behind each row group that the excerpt leaves out.
+// renumbered returns a table's file with its deleted rows renumbered for the excerpt. Row numbers shift after each
+// row group that the excerpt leaves out.
 func (e *excerpt) renumbered(file *processor.LakeFile) *processor.LakeFile {
 	if file == nil {
 		return nil

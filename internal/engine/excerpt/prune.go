@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// statistics describe the values of a chunk. Each may be absent.
+// statistics describe the values of a chunk. Any field may be absent.
 type statistics struct {
 	bounds bounds
 	// signed are the bounds of old writers, which compared all values as signed.
@@ -26,7 +26,7 @@ type statistics struct {
 // bounds are an encoded minimum and maximum.
 type bounds struct{ min, max []byte }
 
-// mayMatch reports whether a row of a group may pass a condition. When in doubt, it may.
+// mayMatch reports whether any row of a group may pass a condition. When in doubt, it returns true.
 func (f *Footer) mayMatch(g *decodedGroup, c *workpb.Condition) bool {
 	return c.MayPass(func(test *workpb.Condition) workpb.Statistics {
 		at := slices.IndexFunc(f.leaves, func(l leaf) bool { return l.flat && sqlname.Equal(l.column, test.GetColumn().GetName()) })
@@ -39,7 +39,8 @@ func (f *Footer) mayMatch(g *decodedGroup, c *workpb.Condition) bool {
 	})
 }
 
-// compare compares a chunk's least and greatest value with a condition's. It returns -1 and 1 if they are unknown.
+// compare compares a chunk's minimum and its maximum with a condition's value. If the bounds are unknown, it
+// returns -1 and 1, as if the value lay between them.
 func (o order) compare(s statistics, c *workpb.Condition) (least, most int) {
 	b := s.bounds
 	if isInteger := o.physical == parquet.Types.Int32 || o.physical == parquet.Types.Int64; b.min == nil && isInteger && !o.unsigned {
@@ -48,7 +49,7 @@ func (o order) compare(s statistics, c *workpb.Condition) (least, most int) {
 	switch value := c.GetValue(); {
 	case b.min == nil || b.max == nil:
 	case o.family == "" || o.family != familyOf(c.GetColumn().GetType()):
-	case o.family == "VARCHAR": // a truncated maximum stands for all texts that begin with it
+	case o.family == "VARCHAR": // the maximum may be truncated, so it covers all strings with that prefix
 		return strings.Compare(string(b.min), value), cmp.Or(strings.Compare(string(b.max), value[:min(len(value), len(b.max))]), 1)
 	case o.family == "FLOAT" || o.family == "DOUBLE":
 		return compareFloats(b, c)
@@ -63,8 +64,8 @@ func (o order) compare(s statistics, c *workpb.Condition) (least, most int) {
 
 func ascending(low, high *big.Int) bool { return low != nil && high != nil && low.Cmp(high) <= 0 }
 
-// compareFloats is compare for FLOAT and DOUBLE. Bounds omit NaN, which is the greatest number in SQL. So the
-// maximum rules out only an equality.
+// compareFloats is like compare, for FLOAT and DOUBLE. Parquet's bounds omit NaN, which SQL treats as the greatest
+// number. So the maximum can be used only for an equality test.
 func compareFloats(b bounds, c *workpb.Condition) (least, most int) {
 	low, high := float(b.min), float(b.max)
 	value, err := strconv.ParseFloat(c.GetValue(), 64)
@@ -87,7 +88,8 @@ func float(encoded []byte) float64 {
 	return math.NaN()
 }
 
-// integer decodes a bound in DuckDB's unit; nil if it can't. A time that loses digits moves outward, by -1 or 1.
+// integer decodes a bound, and converts it to DuckDB's unit. It returns nil if the bound can't be decoded. If a
+// time loses precision, it is widened by outward, which is -1 for a minimum and 1 for a maximum.
 func (o order) integer(encoded []byte, outward int64) *big.Int {
 	const widestDecimal = 16 // bytes
 	switch o.physical {

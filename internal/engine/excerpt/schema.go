@@ -10,13 +10,13 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// maxDepth limits the nesting of a schema, over which Arrow's library and DuckDB recurse.
+// maxDepth limits the nesting of a schema, because Arrow's library and DuckDB walk a schema recursively.
 const maxDepth = 256
 
 // leaf is a column of values, which has one chunk in each row group.
 type leaf struct {
-	// column is the lower-case name of the table's column that holds it. It is empty if DuckDB may rename
-	// the file's columns.
+	// column is the lower-case name of the top-level column that contains the leaf. It is empty if DuckDB may
+	// rename the file's columns.
 	column string
 	order
 }
@@ -26,7 +26,7 @@ type order struct {
 	flat     bool
 	physical parquet.Type
 	length   int // of a FIXED_LEN_BYTE_ARRAY, in bytes
-	// family is familyOf the type that DuckDB gives the leaf; empty if its bounds are not used.
+	// family is the result of familyOf for the leaf's DuckDB type. It is empty if the leaf's bounds are not used.
 	family   string
 	unsigned bool
 	// shift is the power of 10 that converts a stored time to DuckDB's unit.
@@ -35,7 +35,7 @@ type order struct {
 
 // leavesOf checks that a schema is one tree, and returns its leaves.
 func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
-	awaited := []int32{1} // the children that each open level still lacks
+	awaited := []int32{1} // for each open level, the number of children still to come
 	column, seen, renamed := "", map[string]bool{"": true}, false
 	for i, element := range m.FileMetaData.Schema {
 		depth := len(awaited) - 1
@@ -73,7 +73,7 @@ func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
 	return leaves, nil
 }
 
-// plainFamilies has the families of the physical types without an annotation.
+// plainFamilies maps each physical type to its family, for columns without a type annotation.
 var plainFamilies = map[parquet.Type]string{
 	parquet.Types.Int32: exact(0), parquet.Types.Int64: exact(0), parquet.Types.Float: "FLOAT", parquet.Types.Double: "DOUBLE",
 }
@@ -118,10 +118,11 @@ func orderOf(m metadata.FileMetaData, i int) order {
 	return o
 }
 
-// exact is the family of the integers or decimals with some digits after the point.
+// exact returns the family of the integers or decimals that have the given number of digits after the point.
 func exact(scale int) string { return fmt.Sprint("exact ", scale) }
 
-// familyOf returns the same text for the types between which a cast keeps the stored number.
+// familyOf returns the family of a type. Two types are in the same family if a cast between them doesn't change
+// the stored number.
 func familyOf(typ string) string {
 	var digits, scale int
 	if n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &scale); n == 2 {

@@ -23,8 +23,8 @@ const (
 	maxFields              = 32
 )
 
-// maxPart limits an encoded row group, and each other field of a footer, in bytes. Decoding can make them
-// 40 times as large.
+// maxPart limits the encoded size of a row group, and of each other field of a footer, in bytes. They can be 40
+// times as large when decoded.
 const maxPart = 16 << 20
 
 var (
@@ -40,7 +40,7 @@ type field struct {
 	value  []byte
 }
 
-// codec reads or writes Thrift in memory. Writing there can't fail.
+// codec reads or writes Thrift in memory, so its writes can't fail.
 type codec struct {
 	*thrift.TCompactProtocol
 	buffer *bytes.Buffer
@@ -68,7 +68,7 @@ func (c codec) next(kind thrift.TType) ([]byte, error) {
 	}
 }
 
-// newLike and newIn allocate the structures of Arrow's library, whose types are internal.
+// newLike and newIn allocate structs of Arrow's library whose types are internal, and so can't be named here.
 func newLike[T any](*T) *T { return new(T) }
 
 func newIn[T any]([]*T) *T { return new(T) }
@@ -95,7 +95,9 @@ func (f *Footer) decode(encoded []byte) error {
 		return err
 	}
 	data, rows := span{int64(len(magic)), f.of.size - trailerBytes - int64(len(encoded))}, int64(0)
-	room := 2 * data.size() // chunks that overlap would be fetched again and again; some writers overstate a size
+	// Limit the total size of the chunks, because overlapping chunks would be fetched again and again. The factor
+	// 2 allows for writers that overstate a size.
+	room := 2 * data.size()
 	for _, encoded := range groups {
 		g, err := decodeGroup(encoded)
 		if err != nil || g.rows < 0 || g.rows > math.MaxInt64-rows {
@@ -136,7 +138,7 @@ func (f *Footer) splitFields(c codec) (groups [][]byte, err error) {
 		if err != nil {
 			return nil, err
 		}
-		if kind != thrift.BOOL { // it has no bytes of its own, and the format defines none
+		if kind != thrift.BOOL { // skip booleans: they have no value bytes, and Parquet's footer defines none
 			f.fields = append(f.fields, next)
 		}
 	}
@@ -158,7 +160,7 @@ func splitGroups(c codec) (groups [][]byte, err error) {
 	return groups, err
 }
 
-// encode returns the footer with other row groups, and its trailer.
+// encode returns the footer with its row groups replaced by the given ones, followed by the trailer.
 func (f *Footer) encode(groups [][]byte, rows int64) []byte {
 	c, ctx := newCodec(nil), context.Background()
 	for _, field := range f.fields {
@@ -181,7 +183,7 @@ func (f *Footer) encode(groups [][]byte, rows int64) []byte {
 type decodedGroup struct {
 	rows, bytes int64
 	chunks      []chunk // one for each leaf
-	starts      []int64 // of its chunks, Bloom filters and page indexes
+	starts      []int64 // the offsets of its chunks, Bloom filters and page indexes
 	// moved encodes the group with new offsets of its chunks. Call it once.
 	moved func(starts []int64) ([]byte, error)
 }
@@ -204,7 +206,7 @@ func decodeGroup(encoded []byte) (*decodedGroup, error) {
 			return nil, errors.New("its columns are in other files")
 		}
 		c := chunk{span: span{from: m.DataPageOffset}}
-		if m.GetDictionaryPageOffset() >= int64(len(magic)) { // some writers give 0 for none
+		if m.GetDictionaryPageOffset() >= int64(len(magic)) { // some writers use offset 0 for "no dictionary"
 			c.from = m.GetDictionaryPageOffset()
 		}
 		if c.to = c.from + m.TotalCompressedSize; m.Statistics != nil {
@@ -222,7 +224,8 @@ func decodeGroup(encoded []byte) (*decodedGroup, error) {
 			if m.DictionaryPageOffset = nil; m.DataPageOffset != starts[i] {
 				m.DictionaryPageOffset = &starts[i]
 			}
-			// Bloom filters and page indexes only save reads, which have been made.
+			// Drop the Bloom filters and page indexes. They only help to skip reads, and the data is already
+			// fetched.
 			m.IndexPageOffset, m.BloomFilterOffset, m.BloomFilterLength = nil, nil, nil
 			stored.Columns[i] = newLike(column)
 			stored.Columns[i].MetaData = m

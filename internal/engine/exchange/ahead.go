@@ -15,7 +15,8 @@ import (
 const (
 	// pieceBytes limits one read from the store.
 	pieceBytes = 2 << 20
-	// Up to readsAhead reads run at once, to hide a bucket's latency. No more begin once they have aheadBytes.
+	// Up to readsAhead reads run at once, to hide a bucket's latency. No new read starts while the pending reads
+	// total aheadBytes or more.
 	readsAhead, aheadBytes = 16, 12 << 20
 )
 
@@ -56,14 +57,14 @@ func (s span) load(ctx context.Context, from store.Store) ([]byte, error) {
 
 // ahead reads the concatenated bytes of spans. It loads the next few pieces in the background.
 type ahead struct {
-	ctx     context.Context // of the loads
+	ctx     context.Context // the context of the background loads
 	reader  context.Context
-	link    linkwait.Meter // of the loads
+	link    linkwait.Meter // meters the background loads
 	cancel  context.CancelFunc
 	store   store.Store
 	spans   []span   // not yet requested
 	pieces  []*piece // requested, and not yet read
-	waiting int64    // the bytes of these pieces
+	waiting int64    // the total size of pieces
 	current []byte
 	loading sync.WaitGroup
 
@@ -83,7 +84,7 @@ func readAhead(ctx context.Context, from store.Store, spans []span) *ahead {
 	return a
 }
 
-// request starts to load pieces, until enough are waiting.
+// request starts loading more pieces, until the read-ahead limits are reached.
 func (a *ahead) request() {
 	for len(a.pieces) < readsAhead && a.waiting < a.mostBytes && len(a.spans) > 0 {
 		s := a.spans[0]
@@ -116,7 +117,8 @@ func (a *ahead) Read(p []byte) (_ int, err error) {
 	return n, nil
 }
 
-// await waits for a piece. Only this part of the loads' time holds the reader up.
+// await waits for a piece to load. Only this wait, and not the whole load, counts as time that the reader was
+// blocked.
 func (a *ahead) await(next *piece) ([]byte, error) {
 	defer linkwait.For(a.reader, &a.link)()
 	<-next.done

@@ -15,20 +15,21 @@ import (
 // Every batch of a stage computes the bounds of its share from the same indexes. All arithmetic is in integers,
 // so that all machines agree.
 
-// bound is a place in the records of a read, when they are ordered by key, and then by output and row.
+// bound is a position among the records of a read, in the order of key, then output, then row.
 type bound struct {
 	key []byte
-	// into is the weight of a partition's records before the bound; 0 unless the bound splits the partition.
+	// into is the weight of the partition's records that come before the bound. It is 0 unless the bound splits
+	// the partition.
 	into int64
 }
 
-// divider divides the keyed reads of a stage.
+// divider divides the keyed reads of a stage among its batches.
 type divider interface {
-	// divide returns a share's records of one read, in at least one section.
+	// divide returns the records of one read that belong to a share, as one or more sections.
 	divide(read int, s Share) []section
 }
 
-// section is a range of a read's records, with its estimated place among all of them.
+// section is a range of a read's records, with its estimated position within the whole read.
 type section struct {
 	keyRange
 	place Share
@@ -37,7 +38,8 @@ type section struct {
 // quantiles are the bounds of ranges of about equal size. Position p has the keys from bound p to bound p+1.
 type quantiles [][]byte
 
-// maxSamples limits the keys from which quantiles come. It is prime, so that similar outputs give different keys.
+// maxSamples limits the number of sampled keys from which quantiles are computed. It is prime, so that similar
+// outputs are sampled at different keys.
 const maxSamples = 262_139
 
 func newQuantiles(indexes []index, n int64) quantiles {
@@ -90,16 +92,18 @@ func portion(n, part, whole int64) int64 {
 }
 
 const (
-	// byteWeight is the weight of a byte. It lets a small block spread over many partitions.
+	// byteWeight is the weight of one byte. It is large so that a small block's weight can be spread over many
+	// partitions in integer arithmetic.
 	byteWeight = 1 << 12
 	// maxHashedBytes limits the hashed reads of a stage, so that their weights can't overflow.
 	maxHashedBytes = 1 << 50
 	// A partition is worth splitting if it has more than 1/heavyShare of a stage's input.
 	heavyShare = 4096
-	// maxRepeated is how many times larger than its divided read a partition's repeated reads may be.
+	// maxRepeated limits the cost of splitting a partition. A split partition is divided in one read, and repeated
+	// in the others. Its repeated weight may be at most maxRepeated times its divided weight.
 	maxRepeated = 4
-	// A partition is dominant if it has 1/dominantShare of its divided read, and its repeated reads have less
-	// than 1/repeatedShare of it.
+	// A partition is dominant if it makes up more than 1/dominantShare of the read that divides it, and its weight
+	// in the other reads is less than 1/repeatedShare of its weight in that read.
 	dominantShare, repeatedShare = 8, 64
 	// nullPartition has the NULL keys of a join.
 	nullPartition = 0
@@ -122,7 +126,8 @@ func (b block) weigh(add func(first, last, weight int64)) {
 	}
 }
 
-// histogram has the weight of a read before each partition, and then its total.
+// histogram holds the cumulative weights of a read. Element p is the weight of all partitions before p, and the
+// last element is the total.
 type histogram []int64
 
 func newHistogram(indexes []index, partitions int64) histogram {
@@ -148,18 +153,19 @@ func (h histogram) weight(partition int64) int64 { return h[partition+1] - h[par
 
 func (h histogram) total() int64 { return h[len(h)-1] }
 
-// hashes divides the hashed reads of a stage together, so that equal keys meet. A share is a range of partitions,
-// whose first and last may be split. It also has a part of each dominant partition, because the rows of a frequent
-// key may cost much more or less than others. That takes further reads, so only a few partitions are dominant.
+// hashes divides all hashed reads of a stage at the same points, so that equal keys end up in the same batch. A
+// share is a range of partitions, of which the first and the last may be split. Each share also gets a part of
+// every dominant partition, because the rows of a frequent key may cost much more or less than other rows. Those
+// parts need extra reads, so only a few partitions are treated as dominant.
 type hashes struct {
 	partitions int64
 	reads      []histogram
-	maySplit   []int     // indexes of reads
+	maySplit   []int     // the indexes of the reads whose partitions may be split
 	dominant   []int64   // ascending
 	sum        histogram // of all reads, without the dominant partitions
 }
 
-// newHashes takes the indexes of each input.
+// newHashes builds a hashes from the indexes of each input.
 func newHashes(inputs []Input, indexes [][]index) (_ *hashes, err error) {
 	h, size := &hashes{}, int64(0)
 	for _, x := range slices.Concat(indexes...) {
@@ -199,7 +205,8 @@ func (h *hashes) weight(partition int64) (sum int64) {
 	return sum
 }
 
-// findDominant considers the NULL keys, and the largest other partition of each read that may be split.
+// findDominant returns the dominant partitions. The candidates are the partition of NULL keys, and the largest
+// other partition of each read that may be split.
 func (h *hashes) findDominant() (partitions []int64) {
 	for i, read := range h.reads {
 		least := read.total() / dominantShare
@@ -222,7 +229,7 @@ func (h *hashes) findDominant() (partitions []int64) {
 
 func (h *hashes) divide(read int, s Share) (sections []section) {
 	own := h.reads[read]
-	if own.total() == 0 { // outputs without records still have bytes
+	if own.total() == 0 { // outputs without records still have bytes to account for
 		return []section{{place: s}}
 	}
 	add := func(low, high bound) {
@@ -233,7 +240,7 @@ func (h *hashes) divide(read int, s Share) (sections []section) {
 	_, high := h.cut(read, portion(h.sum.total(), s.To, s.Partitions))
 	for _, p := range h.dominant {
 		before, after := bound{key: numberKey(p)}, bound{key: numberKey(p + 1)}
-		if numberOf(low.key) <= p && p < numberOf(high.key) { // the range leaves it out
+		if numberOf(low.key) <= p && p < numberOf(high.key) { // cut the dominant partition out of the share's range
 			add(low, before)
 			low = after
 		}
@@ -247,8 +254,9 @@ func (h *hashes) divide(read int, s Share) (sections []section) {
 	return sections
 }
 
-// cut cuts a read where all reads together reach a weight. The later share begins at begin, and the earlier
-// share ends at end. They overlap if the read repeats a partition that another read divides.
+// cut returns where to cut one read, at the point where all reads together reach the given weight. The later share
+// starts at begin, and the earlier share stops at end. The two shares overlap if this read repeats a partition
+// that another read divides.
 func (h *hashes) cut(read int, weight int64) (begin, end bound) {
 	p := int64(sort.Search(int(h.partitions), func(p int) bool { return h.sum[p+1] > weight }))
 	before, after := bound{key: numberKey(p)}, bound{key: numberKey(p + 1)}
@@ -265,12 +273,13 @@ func (h *hashes) cut(read int, weight int64) (begin, end bound) {
 	return inside, inside
 }
 
-// divided returns the read that divides a split partition: the largest that allows it.
+// divided returns the read whose records are divided when a partition is split. Among the reads that may be split,
+// it is the one with the most weight in the partition.
 func (h *hashes) divided(partition int64) int {
 	return slices.MaxFunc(h.maySplit, func(a, b int) int { return cmp.Compare(h.reads[a].weight(partition), h.reads[b].weight(partition)) })
 }
 
-// repeats reports whether all shares of a split partition need a read's records in it.
+// repeats reports whether every share of a split partition needs all of a read's records in that partition.
 func (h *hashes) repeats(read int, partition int64) bool {
 	return partition != nullPartition && read != h.divided(partition)
 }

@@ -90,7 +90,8 @@ func TestSplitPartitionsKeepTheAnswer(t *testing.T) {
 	}
 }
 
-// Shares are even if half of the keys are equal, and each reads only its own part of these rows.
+// Shares have equal sizes even if half of the keys are equal, and each share reads only its own part of the rows
+// with that key.
 func TestFrequentKeysAreSplit(t *testing.T) {
 	longtest.Skip(t)
 	const shares, none = 16, -1
@@ -148,7 +149,8 @@ func TestLongKeysFitInAnIndex(t *testing.T) {
 	}
 }
 
-// Thousands of shares are even, although all outputs have the same blocks, and too many keys to use them all.
+// Thousands of shares have equal sizes, although all outputs have the same blocks, and there are too many keys to
+// sample them all.
 func TestManySharesAreEven(t *testing.T) {
 	longtest.Skip(t)
 	const outputs, blocks, keys, shares = 128, 4096, 1 << 14, 2000

@@ -72,7 +72,7 @@ func consume(ctx context.Context, part processor.Part) (string, error) {
 	return b.String(), nil
 }
 
-// objects are the names of all that a store holds.
+// objects returns the names of all objects in a store.
 func objects(t *testing.T, in store.Store) (names []string) {
 	t.Helper()
 	for o, err := range in.List(t.Context(), "", "") {
@@ -114,7 +114,7 @@ func TestAnEmptyOutputIsNone(t *testing.T) {
 	}
 }
 
-// numbers is a record batch of integers.
+// numbers returns a record batch of integers.
 func numbers(from, to int64) arrow.RecordBatch {
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil))
 	for n := from; n < to; n++ {
@@ -147,8 +147,8 @@ func TestRecordsComeBackAsWritten(t *testing.T) {
 	}
 }
 
-// Dictionaries that are replaced, and what a program had compressed, cross as they
-// are, and lie in memory so that their reader can use them in place.
+// Replaced dictionaries, and data that a program has compressed, pass through unchanged. They are aligned in
+// memory, so that the reader can use them in place.
 func TestDictionariesAndCompression(t *testing.T) {
 	kind := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int8, ValueType: arrow.BinaryTypes.String}
 	schema := arrow.NewSchema([]arrow.Field{{Name: "w", Type: kind}}, nil)
@@ -187,7 +187,7 @@ func TestAPackIsManyParts(t *testing.T) {
 		{Kind: ofBytes, Count: 3, Data: pack}, {Kind: ofBytes, Count: 3, Object: "pack", ObjectBytes: int64(len(pack))},
 	} {
 		parts := Parts(s, []*workpb.Output{o})
-		for range 2 { // who meets a bad record reads again
+		for range 2 { // a step that finds a bad record reads its parts again
 			var got []string
 			for _, i := range []int{2, 0, 1} {
 				text, err := consume(t.Context(), parts[i])
@@ -207,7 +207,7 @@ func TestAPackIsManyParts(t *testing.T) {
 	}
 }
 
-// Whatever is wrong with an object, its reader is told, and which it is.
+// For every kind of damage, the reader gets an error that names the object.
 func TestDamagedObjects(t *testing.T) {
 	s := store.NewMemory()
 	w := Create(t.Context(), s, "records", ofRecords)
@@ -240,7 +240,7 @@ func TestDamagedObjects(t *testing.T) {
 	}
 }
 
-// fussy is a store that takes only so many bytes.
+// fussy is a store that accepts only a limited number of bytes.
 type fussy struct {
 	*store.Memory
 	room int64
@@ -259,14 +259,14 @@ func (f fussy) Create(ctx context.Context, name string, content io.Reader) error
 	return f.Memory.Create(ctx, name, bytes.NewReader(data))
 }
 
-// An output that was given up, or that the store does not take, leaves nothing.
+// An output leaves no object behind if it is abandoned, or if the store refuses it.
 func TestNothingIsLeft(t *testing.T) {
 	s, large := store.NewMemory(), strings.Repeat("x", 1<<20)
 	w := Create(t.Context(), s, "abandoned", ofBytes)
 	io.WriteString(w, large)
 	w.Abandon()
 	w.Abandon()
-	for _, room := range []int64{100, 1<<20 + 24} { // which is full with the end, or before
+	for _, room := range []int64{100, 1<<20 + 24} { // the store gets full early, or only at the output's end
 		w = Create(t.Context(), fussy{s, room}, "full", ofBytes)
 		_, err := io.WriteString(w, large)
 		if err == nil {
@@ -308,7 +308,7 @@ func TestForgedOffsetsAreAnError(t *testing.T) {
 	}
 }
 
-// forge returns an inline output's frames after a change, with fitting checksums.
+// forge changes the frames of an inline output, and returns them with valid checksums.
 func forge(t *testing.T, o *workpb.Output, change func(i int, frame []byte) []byte) (data []byte) {
 	t.Helper()
 	from := frames(t.Context(), nil, o, o.GetData(), 0)

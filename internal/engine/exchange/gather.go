@@ -17,8 +17,9 @@ import (
 // excerpt is the rows [from, to) of one of several batches or arrays.
 type excerpt struct{ source, from, to int }
 
-// gather copies excerpts of batches with equal types into one batch. Arrow's Concatenate and Take would copy
-// twice, and lack DuckDB's unions. The result shares the first batch's dictionaries until it is released.
+// gather copies excerpts of batches with equal types into one batch. Arrow's Concatenate and Take would copy the
+// data twice, and don't support DuckDB's unions. The result shares the first batch's dictionaries until it is
+// released.
 func gather(batches []arrow.RecordBatch, excerpts []excerpt) (arrow.RecordBatch, error) {
 	schema := batches[0].Schema()
 	columns, sources := make([]arrow.Array, schema.NumFields()), make([]arrow.ArrayData, len(batches))
@@ -56,7 +57,7 @@ func Take(column arrow.Array, rows []int64) (arrow.Array, error) {
 		defer data.Release()
 		return array.MakeFromData(data), nil
 	}
-	parts := make([]arrow.Array, len(runs)) // of a type that no query writes
+	parts := make([]arrow.Array, len(runs)) // fall back for a type that gather lacks, which no query writes
 	for i, run := range runs {
 		parts[i] = array.NewSlice(column, int64(run.from), int64(run.to))
 		defer parts[i].Release()
@@ -80,7 +81,7 @@ func Concat(columns ...arrow.Array) (arrow.Array, error) {
 // The limits of a record batch that Joined makes.
 const joinedRows, joinedBytes = 2048, 1 << 20
 
-// Joined joins small neighbouring record batches that have the same schema.
+// Joined concatenates small adjacent record batches that have the same schema.
 func Joined(records processor.Records) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		held, size := &grouper{}, 0
@@ -88,7 +89,7 @@ func Joined(records processor.Records) processor.Records {
 		flush := func() bool {
 			defer held.release()
 			if size = 0; len(held.batches) > 1 && held.batches[0].NumCols() > 0 {
-				if all, err := gather(held.batches, held.rows); err == nil { // it lacks some types
+				if all, err := gather(held.batches, held.rows); err == nil { // gather doesn't support all types
 					defer all.Release()
 					return yield(all, nil)
 				}
@@ -112,7 +113,8 @@ func Joined(records processor.Records) processor.Records {
 	}
 }
 
-// selection is excerpts of arrays. They count from the start of the buffers, and none is empty.
+// selection is a list of excerpts of arrays. The excerpts' rows count from the start of the arrays' buffers, and
+// no excerpt is empty.
 type selection struct {
 	sources  []arrow.ArrayData
 	excerpts []excerpt
@@ -188,7 +190,7 @@ func (s selection) buffer(source, n int) []byte {
 	return nil
 }
 
-// validity returns the bitmap of the values that are not NULL, and the number of the others.
+// validity returns the validity bitmap of the selected values, and the number of NULLs.
 func (s selection) validity() (*memory.Buffer, int) {
 	for i, source := range s.sources {
 		if source.NullN() != 0 && len(s.buffer(i, 0)) > 0 {
@@ -199,7 +201,7 @@ func (s selection) validity() (*memory.Buffer, int) {
 	return nil, 0
 }
 
-// bits gathers a bitmap. A missing one has all bits set.
+// bits gathers a bitmap. A missing source bitmap counts as all ones.
 func (s selection) bits(buffer int) *memory.Buffer {
 	all, at := make([]byte, bitutil.BytesForBits(int64(s.rows))), 0
 	for _, e := range s.excerpts {
@@ -267,7 +269,8 @@ func (s selection) checkDictionaries() error {
 	return nil
 }
 
-// rowBytes returns the mean size of a batch's rows, and at least 1. It is too high for a slice.
+// rowBytes returns the mean size of a batch's rows, and at least 1. It overestimates the size for a slice of a
+// larger batch.
 func rowBytes(batch arrow.RecordBatch) int {
 	size := 0
 	for _, column := range batch.Columns() {

@@ -32,10 +32,10 @@ func Group(ctx context.Context, a *processor.Attempt, in processor.Input, out pr
 type grouper struct {
 	out     processor.Output
 	batches []arrow.RecordBatch
-	rows    []excerpt // of those batches
-	count   int64     // of those rows
-	starts  []int64   // of the groups in them
-	key     []byte    // of the last row
+	rows    []excerpt // the held rows, as excerpts of batches
+	count   int64     // the number of held rows
+	starts  []int64   // where each group starts among the held rows
+	key     []byte    // the key of the last row
 }
 
 // add writes the groups that end within a batch, and holds the rest.

@@ -30,9 +30,11 @@ import (
 //
 // A block is one or more neighbouring frames. The blocks follow each other without gaps, up to the index.
 const (
-	// maxKeyBytes limits a key in an index. Keys that agree in so many bytes are in one share.
+	// maxKeyBytes limits the length of a key in an index. Keys whose first maxKeyBytes bytes are equal go to the
+	// same share.
 	maxKeyBytes = 16 << 10
-	// ownKeyBytes is how much of a key an index has after the prefix that it shares with a neighbour.
+	// ownKeyBytes is how many bytes of a key an index keeps beyond the prefix that the key shares with a
+	// neighbour.
 	ownKeyBytes = 32
 	// maxIndexBytes limits an index.
 	maxIndexBytes = 16 << 20
@@ -40,11 +42,11 @@ const (
 	maxBlockBytes = 1 << 36
 	// trailerBytes is the stored size of the locator and the output's end.
 	trailerBytes = 4 + 2*output.HeaderBytes
-	// blockShare lets a block grow to this fraction of the bytes before it. An index therefore grows with
-	// the logarithm of a large output's size.
+	// blockShare limits a block to 1/blockShare of the bytes that precede it. So the size of an index is
+	// logarithmic in the size of a large output.
 	blockShare = 1024
-	// The first denseBlocks blocks have up to denseKeys keys, and later ones ever fewer, so that small outputs
-	// divide evenly too.
+	// The first denseBlocks blocks have up to denseKeys keys each, and later blocks have fewer and fewer. The
+	// extra keys let small outputs be divided evenly too.
 	denseBlocks, denseKeys = 4, 32
 )
 
@@ -52,7 +54,7 @@ const (
 type block struct {
 	stored int64    // its size in the object, in bytes
 	size   int64    // its uncompressed size, in bytes
-	keys   [][]byte // cut and ascending: the first row's, the last row's, and possibly some between them
+	keys   [][]byte // truncated and ascending: the first row's key, the last row's, and maybe some between
 }
 
 // keyColumn is the last column of a keyed batch. Partition numbers are big-endian, so that all keys compare
@@ -110,13 +112,13 @@ type indexer struct {
 	from   int64  // the offset of the first block; 0 until it begins
 	to     int64  // the offset after the last block
 	size   int64  // the uncompressed size of all blocks
-	stored int64  // the stored size of the index and all after it; 0 until it is written
+	stored int64  // the stored size of the index and everything after it; 0 until written
 
-	blockBytes int64 // replaces blockShare, unless it is 0
+	blockBytes int64 // if not 0, a fixed block size that overrides blockShare
 }
 
-// note takes a message that is about to be written at an offset. The index gets a copy of the messages before
-// the first records, because readers begin in the middle.
+// note records a message that is about to be written at an offset. The messages before the first records are
+// copied into the index, because readers start in the middle of the output.
 func (x *indexer) note(metadata *memory.Buffer, frame [][]byte, offset int64) error {
 	message := ipc.NewMessage(metadata, memory.NewBufferBytes(nil))
 	defer message.Release()
@@ -152,7 +154,7 @@ func (w *Writer) writeKeyed(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// add notes a frame of records with its uncompressed size, and the offset at which it ends.
+// add adds a frame of records to the index, given its uncompressed size and the offset at which it ends.
 func (x *indexer) add(keys *keyColumn, rows int, size, end int64) {
 	stored, before := end-x.to, x.size
 	x.to, x.size, x.last = end, x.size+size, append(x.last[:0], keys.at(rows-1)...)
@@ -168,11 +170,11 @@ func (x *indexer) add(keys *keyColumn, rows int, size, end int64) {
 	x.blocks = append(x.blocks, b)
 }
 
-// cut copies the start of a key.
+// cut returns a copy of a key, truncated to maxKeyBytes.
 func cut(key []byte) []byte { return bytes.Clone(key[:min(len(key), maxKeyBytes)]) }
 
-// shorten cuts each key soon after the byte that tells it from its neighbours, which keeps their order. If the keys
-// would still fill half of an index, they get equal parts of that.
+// shorten truncates each key shortly after the first byte that distinguishes it from its neighbours, which keeps
+// their order. If the keys would still take more than half of maxIndexBytes, all are truncated to the same length.
 func (x *indexer) shorten() {
 	var keys []*[]byte
 	for _, b := range x.blocks {
@@ -235,8 +237,8 @@ type index struct {
 	from, to      int64 // the offsets of the blocks in their object
 }
 
-// readIndex reads the index of the batch's output in a span. Tail is the end of the span. A longer index takes
-// another read.
+// readIndex reads the index of the batch output that lies in span s. The argument tail holds the last bytes of the
+// span. If the index doesn't fit in tail, readIndex makes another read.
 func readIndex(ctx context.Context, from store.Store, s span, tail []byte) (index, error) {
 	if len(tail) < trailerBytes {
 		return index{}, damaged(ctx, s.of, "it has no index")
@@ -296,7 +298,8 @@ func onlyFrame(from *output.Reader) ([]byte, error) {
 	return nil, err
 }
 
-// parseIndex decodes and checks an index. Its output begins at the offset from, and its blocks end at to.
+// parseIndex decodes and checks an index. The indexed output begins at offset from, and its blocks end at offset
+// to.
 func parseIndex(data []byte, from, to int64) (x index, ok bool) {
 	head, n := protowire.ConsumeBytes(data)
 	if n < 0 {
@@ -314,7 +317,7 @@ func parseIndex(data []byte, from, to int64) (x index, ok bool) {
 // block's keys is reused.
 func (x index) each(f func(offset int64, b block)) bool {
 	data, offset := x.encoded, x.from
-	number := func(most int64) int64 { // 0 if it is invalid
+	number := func(most int64) int64 { // reads a number; returns 0 if it is invalid
 		v, n := protowire.ConsumeVarint(data)
 		if n < 0 || most < 0 || v > uint64(most) {
 			return 0

@@ -23,21 +23,22 @@ type keyRange struct{ low, high bound }
 // allKeys is the range of all records.
 var allKeys = keyRange{high: bound{key: afterAll}}
 
-// afterAll is a bound above every cut key.
+// afterAll is a key that sorts after every truncated key.
 var afterAll = bytes.Repeat([]byte{0xff}, maxKeyBytes+1)
 
-// below reports whether a key belongs before a bound. Only the key's start counts, as in an index.
+// below reports whether a key belongs before a bound. As in an index, only the start of the key is compared.
 func below(key, bound []byte) bool {
 	return bytes.Compare(key[:min(len(key), maxKeyBytes)], bound) < 0
 }
 
-// fraction is the part of a frame's rows with a bound's key that are before the bound, from 0 to allRows.
+// fraction says how a bound splits the rows of a frame that have the bound's key. It is the share of those rows
+// that come before the bound, on a scale from 0 to allRows.
 type fraction int64
 
 const allRows fraction = 1 << 30
 
-// pass moves over a read's next block, and returns the bound's fraction in its frames. A later bound in the same
-// partition never has a smaller fraction, so each row is in one share.
+// pass advances the bound over a read's next block, and returns the bound's fraction for that block's frames. A
+// later bound in the same partition never has a smaller fraction, so each row is in exactly one share.
 func (at *bound) pass(b block) fraction {
 	if at.into <= 0 {
 		return 0
@@ -60,7 +61,7 @@ func (at *bound) rowsBefore(keys *keyColumn, rows int, f fraction) int64 {
 
 // touches reports whether a block may have records of the range, given the fractions of its bounds.
 func (k keyRange) touches(b block, low, high fraction) bool {
-	last := b.keys[len(b.keys)-1] // the row's key may be longer
+	last := b.keys[len(b.keys)-1] // may be a truncated form of the last row's key
 	toLow, toHigh := bytes.Compare(last, k.low.key[:min(len(last), len(k.low.key))]), bytes.Compare(b.keys[0], k.high.key)
 	endsAfterLow := toLow > 0 || toLow == 0 && low < allRows
 	beginsBeforeHigh := toHigh < 0 || toHigh == 0 && high > 0
@@ -68,7 +69,7 @@ func (k keyRange) touches(b block, low, high fraction) bool {
 	return endsAfterLow && beginsBeforeHigh && !empty
 }
 
-// segment is neighbouring frames of one batch's output that may have records of a range.
+// segment is a run of adjacent frames, in one batch's output, that may have records of a range.
 type segment struct {
 	span
 	head      []byte
@@ -107,7 +108,7 @@ func (k keyRange) segments(outputs []*workpb.Output, indexes [][]index) (segment
 	return segments, spans
 }
 
-// extend makes a span end with later bytes.
+// extend extends a span to include the later bytes [from, to).
 func (s *span) extend(from, to int64) {
 	if s.to == 0 {
 		s.from = from

@@ -154,7 +154,7 @@ func TestSharesDivideTheRows(t *testing.T) {
 			if err != nil {
 				t.Fatal(seed, err)
 			}
-			// The share must have the smallest keys that are left.
+			// The share must have the smallest of the remaining keys.
 			sorted := slices.SortedFunc(slices.Values(left), func(a, b row) int { return strings.Compare(a.key, b.key) })
 			inShare := func(r row) bool { return len(got) > 0 && r.key <= sorted[min(len(got), len(sorted))-1].key }
 			if want := valuesOf(left, inShare); !slices.Equal(got, want) {
@@ -169,7 +169,7 @@ func TestSharesDivideTheRows(t *testing.T) {
 	}
 }
 
-// A table of plain outputs has their rows in order, and an error if an object is incomplete.
+// A table of plain outputs returns their rows in order, and returns an error if an object is incomplete.
 func TestTablesReadAhead(t *testing.T) {
 	in := store.NewMemory()
 	var outputs []*workpb.Output
@@ -260,7 +260,8 @@ func TestRangesAreEven(t *testing.T) {
 	}
 }
 
-// Eight workers read a small sort's outputs over a network about once, with their indexes.
+// Eight workers that read a small sort's outputs over a network transfer each output, including its index, about
+// once.
 func TestDistantOutputsAreReadAboutOnce(t *testing.T) {
 	const workers, rowsEach = 8, 30_000
 	in := &meter{Store: store.NewMemory()}
@@ -323,7 +324,7 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 	}
 }
 
-// A damaged index is an error. A forged one, with a fitting checksum, causes no panic.
+// A damaged index causes an error. A forged index with a valid checksum causes no panic.
 func TestDamagedIndexes(t *testing.T) {
 	o := writeRows(t, nil, "o", byRange, []row{{"1", "a"}, {"2", "b"}, {"3", "c"}}, 2)
 	read := func(data []byte) error {

@@ -39,7 +39,7 @@ func (linkedStore) Create(ctx context.Context, _ string, content io.Reader) erro
 
 func TestATransferBesideTheWorkIsNoWait(t *testing.T) {
 	const pieces = 8
-	// Each function returns a transfer of one piece, and the end of all transfers.
+	// Each case returns a function that transfers one piece, and a function that ends the transfer.
 	for name, start := range map[string]func(context.Context, store.Store) (func([]byte) (int, error), func()){
 		"read": func(ctx context.Context, s store.Store) (func([]byte) (int, error), func()) {
 			a := readAhead(ctx, s, []span{{&workpb.Output{Object: "a"}, 0, pieces * pieceBytes}})

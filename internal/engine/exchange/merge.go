@@ -19,7 +19,8 @@ import (
 const (
 	// mergeBufferBytes is how much a merge reads ahead, over all of its inputs.
 	mergeBufferBytes = 32 << 20
-	// mergedBlocks is the most blocks of a merged output. They are equal, since its size is known.
+	// mergedBlocks is the maximum number of blocks in a merged output. The blocks have equal sizes, because the
+	// total size is known in advance.
 	mergedBlocks = 8192
 	// mergedRows limits a merged frame to one vector of DuckDB.
 	mergedRows = 2048
@@ -71,7 +72,8 @@ func unpack(ctx context.Context, from store.Store, outputs []*workpb.Output) (si
 	return single, nil
 }
 
-// withKeys streams the records of one batch's output with their keys. It buffers about the given bytes.
+// withKeys streams the records of one batch's output, including their keys. It reads ahead by about the given
+// number of bytes.
 func withKeys(ctx context.Context, from store.Store, o *workpb.Output, x index, buffer int64) iter.Seq2[arrow.RecordBatch, error] {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		blocks := readAhead(ctx, from, []span{{o, x.from, x.to}})
@@ -88,7 +90,7 @@ func withKeys(ctx context.Context, from store.Store, o *workpb.Output, x index, 
 // cursor is the next row of an input of a merge.
 type cursor struct {
 	of    *workpb.Output
-	order int // among the inputs
+	order int // the position of this input among all inputs
 	next  func() (arrow.RecordBatch, error, bool)
 
 	frame    arrow.RecordBatch
@@ -140,8 +142,8 @@ func (h *cursors) Pop() any {
 type merger struct {
 	to       *Writer
 	progress func(records, bytes int64)
-	inputs   cursors           // that have rows left
-	empty    arrow.RecordBatch // has the columns if no input has rows
+	inputs   cursors           // the inputs that have rows left
+	empty    arrow.RecordBatch // provides the columns if no input has rows
 
 	// The next frame to write.
 	frames      []arrow.RecordBatch

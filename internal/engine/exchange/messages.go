@@ -76,7 +76,7 @@ func (m *messages) head(metadata []byte, body int) []byte {
 // Close has nothing to write, because the output's end marks the stream's end.
 func (m *messages) Close() error { return nil }
 
-// writeFunc is a function as an io.Writer.
+// writeFunc adapts a function to io.Writer.
 type writeFunc func([]byte) error
 
 func (f writeFunc) Write(p []byte) (int, error) { return len(p), f(p) }

@@ -14,8 +14,8 @@ import (
 
 // object is a store object that is being written.
 type object struct {
-	ctx  context.Context // the writer's
-	link linkwait.Meter  // of the store's Create
+	ctx  context.Context // the context of the Writer
+	link linkwait.Meter  // meters the store's Create
 	pipe *io.PipeWriter
 	made chan error // the result of the store's Create
 }
@@ -40,7 +40,7 @@ func (o *object) Write(p []byte) (int, error) {
 	return o.pipe.Write(p)
 }
 
-// finish ends the content and waits for the store. With an end other than io.EOF, no object is created.
+// finish ends the content and waits for the store. If end is not io.EOF, no object is created.
 func (o *object) finish(end error) error {
 	defer linkwait.For(o.ctx, &o.link)()
 	o.pipe.CloseWithError(end)

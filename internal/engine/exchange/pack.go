@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxPackBytes limits a pack, which is read at once.
+// maxPackBytes limits the size of a pack, because a pack is read into memory in one piece.
 const maxPackBytes = 256 << 20
 
 // pack is the concatenated outputs of many small batches, a few MiB at most. It is held in memory while its
@@ -62,7 +62,7 @@ func (p *pack) open(ctx context.Context, i int) (_ *output.Reader, err error) {
 	return m.open(ctx, p.store), nil
 }
 
-// loadPack returns the members of a pack. It reads the pack from content, or from the store if that is nil.
+// loadPack returns the members of a pack. It reads the pack from content, or from the store if content is nil.
 func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content io.Reader) (members []member, err error) {
 	var data []byte
 	switch size := sizeOf(p); {

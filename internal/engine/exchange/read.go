@@ -40,7 +40,7 @@ func Parts(from store.Store, outputs []*workpb.Output) []processor.Part {
 // opener opens the output of one batch.
 type opener = func(context.Context) (*output.Reader, error)
 
-// frames returns a reader of bytes that were loaded from an offset of an output.
+// frames returns a frame reader for bytes that were loaded from the given offset of an output.
 func frames(ctx context.Context, from store.Store, o *workpb.Output, loaded []byte, offset int64) *output.Reader {
 	return output.NewReader(ctx, from, o.GetObject(), bytes.NewReader(loaded), offset)
 }
@@ -82,12 +82,12 @@ func records(ctx context.Context, o *workpb.Output, open opener) processor.Recor
 	}
 }
 
-// streams reads the Arrow streams of one output. It has several if its schema changes.
+// streams reads the Arrow streams of one output. An output has several streams if its schema changes.
 type streams struct {
 	from   *output.Reader
-	limit  int64  // of a frame, in bytes
-	began  bool   // the current stream has had its schema
-	schema []byte // the message that has ended the last stream, and begins the next
+	limit  int64  // the maximum size of a frame, in bytes
+	began  bool   // the current stream's schema was read
+	schema []byte // a schema message that ended the previous stream, and begins the next
 }
 
 // message returns the next message of the current stream. Only a schema has no body.

@@ -20,8 +20,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Share is a batch's part of an exchange: the positions [From, To) of Partitions. All positions stand for about
-// the same number of bytes.
+// Share is a batch's part of an exchange: the positions [From, To) out of Partitions positions in total. Each
+// position stands for about the same number of bytes.
 type Share struct{ From, To, Partitions int64 }
 
 // Input is a read of a stage, with the outputs that a lease lists for it.
@@ -45,8 +45,8 @@ type Reader struct {
 // catalog has the indexes of a stage's keyed inputs.
 type catalog struct {
 	name    string
-	turn    chan struct{}  // full while an attempt loads the fields below
-	link    linkwait.Meter // of the load, for which other attempts wait too
+	turn    chan struct{}  // a lock: full while an attempt loads the fields below
+	link    linkwait.Meter // meters the load, which other attempts wait for too
 	indexes [][][]index    // by input and output
 	divider divider        // nil until the catalog is loaded
 }
@@ -99,7 +99,7 @@ func Slice(from store.Store, outputs []*workpb.Output, first, end int64) process
 						return
 					}
 					begin, stop := max(first-at, 0), min(end-at, batch.NumRows())
-					wanted := begin < stop || records == 0 // an empty batch has the columns
+					wanted := begin < stop || records == 0 // keep an empty batch, because it carries the schema
 					if at += batch.NumRows(); wanted && !yield(batch.NewSlice(begin, stop), nil) || at >= end {
 						return
 					}
@@ -120,7 +120,7 @@ func totals(outputs []*workpb.Output) (bytes, records int64) {
 	return bytes, records
 }
 
-// digest identifies a list of outputs. An object's name is never used again.
+// digest identifies a list of outputs. Their names are enough for that, because an object's name is never reused.
 func digest(outputs []*workpb.Output) string {
 	h := sha256.New()
 	for _, o := range outputs {

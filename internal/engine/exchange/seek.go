@@ -11,16 +11,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A hundred batches of a pipeline's next stage may each need one record of an output. So that output has seek points,
-// and is inline only if it is tiny: each of their leases would carry it.
+// In a pipeline, a hundred batches of the next stage may each need just one record of an output. So a queued
+// output has seek points. It is inline only if it is tiny, because the lease of each of those batches would carry
+// a copy.
 
 const (
 	maxQueuedInline = 4 << 10
-	// The distance between seek points is seekBytes, or the output's size so far divided by seekDivisor.
+	// The distance between seek points is seekBytes, or the output's size so far divided by seekDivisor if that is
+	// larger.
 	seekBytes, seekDivisor = 512 << 10, 8
 )
 
-// writeSeekable writes a batch of a queued output. It cuts a large one, if its types allow that.
+// writeSeekable writes a batch of a queued output. It splits a large batch, if the batch's types allow that.
 func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
 	rows, each := int(batch.NumRows()), rowBytes(batch)
 	if rows*each <= 8*w.seekDistance() {
@@ -58,7 +60,8 @@ func (w *Writer) writeAtSeekPoint(batch arrow.RecordBatch) error {
 	return w.write(batch)
 }
 
-// partsFrom is Parts, but may leave out records before the one with the number first. It returns how many.
+// partsFrom is like Parts, but may skip some of the records before record number first. It also returns the number
+// of skipped records.
 func partsFrom(from store.Store, outputs []*workpb.Output, first int64) (parts []processor.Part, skipped int64) {
 	if parts = Parts(from, outputs); len(parts) == 0 {
 		return nil, 0

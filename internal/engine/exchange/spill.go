@@ -9,8 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Spill moves an inline output into the object with the given name, if it is too large for an outcome.
-// The list of a batch's partition files can be. After an error, the caller drops the output.
+// Spill moves an inline output into the object with the given name, if the output is too large for an outcome.
+// That can happen with the list of a batch's partition files. After an error, the caller drops the output.
 func Spill(ctx context.Context, to store.Store, name string, o *workpb.Output) error {
 	data := o.GetData()
 	if len(data) <= maxInline {

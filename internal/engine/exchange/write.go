@@ -28,8 +28,8 @@ const maxInline = 64 << 10
 // Writer writes the output of one attempt, and streams it to the store once it is too large to be inline. It
 // is a processor.Output.
 type Writer struct {
-	// IsResult puts the columns as text before a schema. The coordinator, which can't read Arrow, compares
-	// these texts when it joins the outputs.
+	// IsResult makes the writer put a text description of the columns before each schema. The coordinator, which
+	// can't read Arrow, compares these descriptions when it joins the outputs.
 	IsResult bool
 	// IsQueued means that the output goes into the queue of a pipeline.
 	IsQueued bool
@@ -43,7 +43,7 @@ type Writer struct {
 	stream  *ipc.Writer   // nil unless the output has records
 	schema  *arrow.Schema // of the stream
 	index   *indexer      // nil unless the output is keyed
-	records int64         // of a queued output
+	records int64         // the number of records so far, for a queued output
 }
 
 // Create starts an output. A large output becomes the object with the given name. Its frames are
@@ -66,7 +66,7 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return w.frames.Write(p)
 }
 
-// WriteRecords writes records. Another schema starts another Arrow stream, except in a result or a keyed output.
+// WriteRecords writes records. A change of schema starts a new Arrow stream, except in a result or a keyed output.
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	if w.IsQueued {
 		return w.writeSeekable(batch)
@@ -101,16 +101,18 @@ func (w *Writer) write(batch arrow.RecordBatch) error {
 	return w.stream.Write(batch)
 }
 
-// A consumer reads whole frames, so it also gets the records of other shares in its first and its last frame.
+// A consumer reads whole frames, so its first and last frames also hold records of other shares. These limits keep
+// that waste small.
 const (
 	// keyedFrameBytes is the size to which large batches of a keyed output are cut.
 	keyedFrameBytes = 128 << 10
-	// If frames cross a network, they have 1/frameShare of the bytes before them. They begin with minFrameBytes,
-	// and with columnFrameBytes for each column, which has its own metadata in every frame.
+	// A frame that crosses a network has 1/frameShare of the size of the output so far. Its minimum size is
+	// minFrameBytes, and columnFrameBytes per column, because every frame has metadata for each column.
 	frameShare, minFrameBytes, columnFrameBytes = 128, 16 << 10, 1 << 10
 )
 
-// frameBytes returns the size of the next frame of a keyed batch, and the size up to which the batch stays whole.
+// frameBytes returns the size of the next frame of a keyed batch, and the size up to which a batch is written as a
+// single frame.
 func (w *Writer) frameBytes(batch arrow.RecordBatch) (size, whole int) {
 	if !w.frames.Compress {
 		return keyedFrameBytes, 4 * keyedFrameBytes
@@ -152,7 +154,7 @@ func (w *Writer) WriteFrame(parts ...[]byte) error {
 // objectWriter writes a Writer's frames to its object.
 type objectWriter Writer
 
-// Write begins the object at the first call.
+// Write creates the object on the first call.
 func (w *objectWriter) Write(p []byte) (int, error) {
 	if w.object == nil {
 		w.object = create(w.ctx, w.store, w.name)
@@ -204,7 +206,7 @@ func (w *Writer) end() error {
 	return nil
 }
 
-// endRecords writes the schema if no records have done so, and a keyed output's index.
+// endRecords writes the schema if it wasn't written with any records, and then the index of a keyed output.
 func (w *Writer) endRecords() error {
 	if err := w.stream.Close(); err != nil || w.index == nil {
 		return err

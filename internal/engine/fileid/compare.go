@@ -23,19 +23,21 @@ type Content interface {
 // Listing is the input as it is now.
 type Listing struct {
 	Inputs []*bookmarkpb.InputFolder
-	// Files have different paths.
+	// Files are the listed files. Their paths are distinct.
 	Files []File
 	// Open opens one of Files.
 	Open func(i int) (Content, error)
-	// Unpack returns the decompressed content of a file with these first bytes; nil if it is not compressed.
+	// Unpack returns the decompressed content of file i, given its first bytes. It returns nil if the file is not
+	// compressed.
 	Unpack func(i int, start []byte) Content
 	// Each calls f for 0 to n-1, on any number of threads.
 	Each func(n int, f func(int) error) error
-	// NoRenames makes a renamed file a new one. Whole inputs may still move.
+	// NoRenames treats a renamed file as a new file. The move of a whole input is still recognized.
 	NoRenames bool
-	// RulesOutRename reports whether a known file can't have got a listed file's path. It may be nil.
+	// RulesOutRename reports whether it is impossible that a known file was renamed to a listed file's path. It
+	// may be nil.
 	RulesOutRename func(from, to string) (bool, error)
-	// AcceptsInputs prevents a LostInput error.
+	// AcceptsInputs accepts changed inputs, instead of failing with a LostInput error.
 	AcceptsInputs bool
 }
 
@@ -44,41 +46,44 @@ type Kind int
 
 // The kinds.
 const (
-	// New is a file of which nothing was read.
+	// New is a file that no earlier run has read.
 	New Kind = iota
 	// Unchanged is a file that has exactly the bytes that were read.
 	Unchanged
 	// Grown is a file that begins with the bytes that were read, and has more.
 	Grown
-	// Changed is a known name with other content, whose old content is under no other name.
+	// Changed is a file with a known name but different content. Its old content is not found under any other
+	// name.
 	Changed
 )
 
-// Match is the verdict on a listed file.
+// Match is the result of the comparison for one listed file.
 type Match struct {
 	Kind Kind
 	// Known is nil for a new file. Each known file has at most one match.
 	Known *bookmarkpb.KnownFile
 	// Renamed means that Known has another path.
 	Renamed bool
-	// Unpacked means that the file was compressed since. Kind then describes its decompressed content.
+	// Unpacked means that the file has been compressed since it was read. Kind then describes its decompressed
+	// content.
 	Unpacked bool
-	// Sampled means that an unchanged file has a new version, and that only its ends could be compared.
+	// Sampled means that the file has a new version, but counts as unchanged because its start and end are the
+	// same. Its middle could not be compared.
 	Sampled bool
 }
 
-// Comparison is the result of Compare. Its known files have the paths that follow from Moved.
+// Comparison is the result of Compare. The paths of its known files are already updated by Moved.
 type Comparison struct {
 	// Matches has one element for each listed file.
 	Matches []Match
-	// Missing are the known files whose names and contents are not listed.
+	// Missing are the known files that were found neither by name nor by content.
 	Missing []*bookmarkpb.KnownFile
-	// Moved returns the present path for a path of the last run.
+	// Moved maps a path of the last run to its current path.
 	Moved func(path string) string
 }
 
-// Compare matches a listing with the known files. It opens no file that has its known path and version, unless
-// an input has moved. The error is a *LostInput, or that of a file.
+// Compare matches a listing with the known files. It doesn't open a file whose path and version are unchanged,
+// unless an input has moved. The error is a *LostInput, or an error from reading a file.
 func Compare(known *bookmarkpb.KnownFiles, l Listing) (*Comparison, error) {
 	moves, err := findMoves(known, l)
 	if err != nil {
@@ -92,8 +97,8 @@ func Compare(known *bookmarkpb.KnownFiles, l Listing) (*Comparison, error) {
 	return c, nil
 }
 
-// match is Compare for known files whose inputs are in place. After a move, versions prove nothing: a file of
-// another folder may have the same size and time.
+// match is like Compare, but expects the known files to have their current paths already. After a move, versions
+// can't be trusted, because a file in another folder may have the same size and time.
 func match(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comparison, error) {
 	m := &matcher{Listing: l, matches: make([]Match, len(l.Files)), unmatched: make(map[string]*bookmarkpb.KnownFile, len(known))}
 	for _, k := range known {
@@ -116,7 +121,7 @@ func match(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comp
 		if own := m.unmatched[path]; own != nil && m.matches[i].Known == nil {
 			m.assign(i, Match{Kind: Changed, Known: own})
 		}
-		delete(m.unmatched, path) // a renamed file may have overwritten it
+		delete(m.unmatched, path) // a renamed file may have overwritten the known file at this path
 	}
 	return &Comparison{Matches: m.matches, Missing: slices.DeleteFunc(known, m.isMatched)}, nil
 }
@@ -138,13 +143,14 @@ func (m *matcher) assign(i int, match Match) {
 type claim struct {
 	file int
 	*twins
-	renames  int // 0 for the known file of the same name, otherwise 1
+	renames  int // 0 if the known file has the same name, otherwise 1
 	kind     Kind
 	unpacked bool
 }
 
-// matchContents gives each doubtful file the known file that it continues. The longest content wins, even against
-// the file's own name: a rotated log also begins with the lone header that its new name had.
+// matchContents matches each doubtful file with the known file whose content it begins with. The longest such
+// content wins, even over the known file with the same name. For example, a rotated log may take the name of a
+// file that held only a header, and it begins with that header too.
 func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) error {
 	if m.NoRenames {
 		known = nil
@@ -185,7 +191,7 @@ func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) e
 	return nil
 }
 
-// claims opens a file, unless it can only be new.
+// claims returns the claims of listed file i. It opens the file, unless no known file could match.
 func (m *matcher) claims(i int, x index) (claims []claim, err error) {
 	size, own := m.Files[i].Size, m.unmatched[m.Files[i].Path]
 	if own == nil && len(x.lengths) == 0 {
@@ -223,7 +229,8 @@ func (m *matcher) claims(i int, x index) (claims []claim, err error) {
 	return claims, err
 }
 
-// unpackedClaims finds the known files from which a log rotation may have made a compressed file.
+// unpackedClaims returns the claims of a compressed file. It finds the known files that a log rotation may have
+// compressed into this file.
 func (m *matcher) unpackedClaims(i int, start []byte, x index) (claims []claim, err error) {
 	unpacked := m.Unpack(i, start)
 	if unpacked == nil {

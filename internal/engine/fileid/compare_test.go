@@ -14,7 +14,7 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 )
 
-// packed begins a compressed file in these tests. Its content follows unchanged.
+// packed is the prefix that marks a compressed file in these tests. The file's content follows it unchanged.
 const packed = "\x1f"
 
 type text struct{ *strings.Reader }
@@ -137,7 +137,7 @@ func TestCompareWithOptions(t *testing.T) {
 // modelFile is a file whose identity the model knows. All files have one header, and no record occurs twice.
 type modelFile struct {
 	packed, records string
-	read            int // of the records' bytes
+	read            int // how many bytes of the records were read
 }
 
 func TestCompareAgreesWithModel(t *testing.T) {

@@ -1,6 +1,6 @@
-// Package fileid knows an input file from run to run, by its path below its input and a fingerprint of its
-// content. It decides whether a listed file is new, unchanged, grown, renamed or changed. Its callers open the
-// files, and decide what to read.
+// Package fileid recognizes an input file from one run to the next, by its path relative to its input and by a
+// fingerprint of its content. It decides whether a listed file is new, unchanged, grown, renamed or changed. Its
+// callers open the files, and decide what to read.
 package fileid
 
 import (
@@ -19,7 +19,7 @@ const (
 	chunkBytes = 256 << 10
 )
 
-// MiddleBytes returns how many of n bytes lie between the ends.
+// MiddleBytes returns the size of the middle of an n-byte file: the part between its first and its last endBytes.
 func MiddleBytes(n int64) int64 { return max(n-2*endBytes, 0) }
 
 // Take returns the fingerprint of the first n bytes. The error is io.EOF if there are fewer.
@@ -48,10 +48,11 @@ func Begins(file io.ReaderAt, f *bookmarkpb.Fingerprint) (bool, error) {
 	return err == nil && now.Ends == f.GetEnds() && now.Middle == f.GetMiddle(), err
 }
 
-// floorPowerOfTwo gives Fingerprint.start one of a few lengths, so that a file can try them all.
+// floorPowerOfTwo rounds n down to a power of two. This leaves only a few possible lengths for Fingerprint.start,
+// so that a lookup can try them all.
 func floorPowerOfTwo(n int) int { return 1 << bits.Len(uint(n)) >> 1 }
 
-// content hashes beginnings of a file. Its methods fail with io.EOF if the file is too short.
+// content hashes prefixes of a file. Its methods fail with io.EOF if the file is too short.
 type content struct {
 	file  io.ReaderAt
 	start []byte // at most endBytes

@@ -9,16 +9,17 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 )
 
-// twins are known files with one fingerprint, in the order of their listing.
+// twins are known files with the same fingerprint, in listing order.
 type twins struct {
 	read  *bookmarkpb.Fingerprint
 	files []*bookmarkpb.KnownFile
 }
 
-// comparedTwins bounds the work for each of many equal files.
+// comparedTwins is the maximum number of twins that closest looks at. It bounds the work if many files are equal.
 const comparedTwins = 64
 
-// closest returns the unmatched file whose path ends most like another; nil if none fits.
+// closest returns the unmatched twin whose path shares the most trailing elements with the given path. It returns
+// nil if no twin fits.
 func (t *twins) closest(path string, isMatched, fits func(*bookmarkpb.KnownFile) bool) (best *bookmarkpb.KnownFile) {
 	for len(t.files) > 0 && isMatched(t.files[0]) {
 		t.files = t.files[1:]
@@ -32,7 +33,7 @@ func (t *twins) closest(path string, isMatched, fits func(*bookmarkpb.KnownFile)
 	return best
 }
 
-// index finds the known files that a file begins with, without trying each of them.
+// index finds the known files whose content is a prefix of a given file, without trying every known file.
 type index struct {
 	lengths map[uint64][]int64           // by Fingerprint.start, ascending
 	twins   map[sample]map[uint64]*twins // the inner key is Fingerprint.middle
@@ -43,7 +44,8 @@ type sample struct {
 	ends  uint64
 }
 
-// newIndex indexes the files that may have been renamed since the last run. Any file begins with an empty one.
+// newIndex indexes the known files that may have been renamed since the last run. It skips empty files, because
+// they would match every file.
 func newIndex(known []*bookmarkpb.KnownFile) index {
 	x := index{map[uint64][]int64{}, map[sample]map[uint64]*twins{}}
 	for _, k := range known {
@@ -68,7 +70,7 @@ func newIndex(known []*bookmarkpb.KnownFile) index {
 	return x
 }
 
-// beginnings returns the known contents that a file begins with, and that are longer than some bytes.
+// beginnings returns the known contents that are a prefix of a file, and that have more than longerThan bytes.
 func (x index) beginnings(c content, longerThan int64) (found []*twins, err error) {
 	for size := 1; size <= len(c.start); size *= 2 {
 		for _, n := range x.lengths[xxhash.Sum64(c.start[:size])] {

@@ -11,16 +11,17 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 )
 
-// An input is lost if no present input lies in it or above it. Its files then show where it has moved. A folder's
-// spelling shows that only if the user agrees, because another project may have a folder of the same name.
-// Known paths follow the move, so each file keeps its path below its input.
+// An input of the last run is lost if no current input lies inside it or above it. The code then looks for the
+// input's files to find out where it has moved. A folder with the same spelling counts as evidence only if the
+// user agrees, because another project may have a folder of that name. The known paths are updated for the move,
+// so each file keeps its path relative to its input.
 
-// LostInput is the error for an input of the last run whose place among the present inputs is unknown.
+// LostInput is the error for an input of the last run that can't be matched with any current input.
 type LostInput struct{ Folder string }
 
 func (e *LostInput) Error() string { return "the input has none of the known files of " + e.Folder }
 
-// upwards yields a path and all folders above it. The last is "" for a local path.
+// upwards yields a path and all folders above it. For a local path, the last value is "".
 func upwards(path string) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		for end := len(path); end >= 0 && yield(path[:end]); {
@@ -29,7 +30,8 @@ func upwards(path string) iter.Seq[string] {
 	}
 }
 
-// Deepest returns the longest key that is a path or a folder above it. Keys end without a slash.
+// Deepest returns the longest key of folders that equals path or is a folder above it. Keys have no trailing
+// slash.
 func Deepest[V any](folders map[string]V, path string) (folder string, found bool) {
 	for folder := range upwards(path) {
 		if _, found := folders[folder]; found {
@@ -44,10 +46,11 @@ func parent(path string) string { return path[:max(strings.LastIndexByte(path, '
 // move replaces one folder by another in paths.
 type move struct {
 	from, to string
-	shared   int // how many names below them agree
+	shared   int // the number of trailing path elements that the move preserves
 }
 
-// moveOf returns the highest move that turns one path into another.
+// moveOf returns the move that turns one path into another, with the shortest possible folders. For /a/x/f and
+// /b/x/f, it returns the move from /a to /b.
 func moveOf(from, to string) move {
 	m := move{from: from, to: to}
 	for {
@@ -62,8 +65,8 @@ func moveOf(from, to string) move {
 
 // moves says where the lost inputs are now.
 type moves struct {
-	present map[string]bool   // the inputs
-	targets map[string]string // by the old folders
+	present map[string]bool   // the current inputs
+	targets map[string]string // maps each old folder to its new folder
 }
 
 func (m moves) apply(path string) string {
@@ -74,7 +77,8 @@ func (m moves) apply(path string) string {
 	return m.targets[from] + path[len(from):]
 }
 
-// applyAll returns the known files with their present paths. A file stays if another has that path.
+// applyAll returns the known files with their current paths. A file keeps its old path if another file already has
+// the new one.
 func (m moves) applyAll(known []*bookmarkpb.KnownFile) []*bookmarkpb.KnownFile {
 	if len(m.targets) == 0 {
 		return known
@@ -93,7 +97,8 @@ func (m moves) applyAll(known []*bookmarkpb.KnownFile) []*bookmarkpb.KnownFile {
 	return known
 }
 
-// add records the move of an input. Other folders beside it probably have moved too.
+// add records the move of an input. It also records the move of the enclosing folder, because the input's siblings
+// have probably moved too.
 func (m moves) add(input string, by move) {
 	m.targets[by.from] = by.to
 	if strings.HasPrefix(input, by.from+"/") {
@@ -131,7 +136,7 @@ func findMoves(known *bookmarkpb.KnownFiles, l Listing) (moves, error) {
 	namesakes := newFoldersByName(known, l)
 	for _, path := range paths {
 		namesake := namesakes[path[len(parent(path)):]]
-		switch isEmptiedByShell := lost[path].GetOfFiles() && namesake == ""; { // a shell names no folder without files
+		switch isEmptiedByShell := lost[path].GetOfFiles() && namesake == ""; { // a shell pattern drops a folder that has no files left
 		case lost[path].best != nil, m.apply(path) != path, isEmptiedByShell:
 		case !l.AcceptsInputs:
 			return m, &LostInput{path}
@@ -177,7 +182,7 @@ func lostInputs(known *bookmarkpb.KnownFiles, present map[string]bool) map[strin
 	return lost
 }
 
-// gatherEvidence gives each lost input the move that keeps the most names.
+// gatherEvidence finds the best move for each lost input: the move that preserves the most path elements.
 func gatherEvidence(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, l Listing) error {
 	bySpelling := map[string]string{}
 	for _, in := range l.Inputs {
@@ -190,7 +195,8 @@ func gatherEvidence(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, l 
 	}
 	files := slices.Clone(known.GetFiles())
 	for i, k := range files {
-		if _, isLost := Deepest(lost, k.GetPath()); isLost && k.GetGone() { // its input may have moved before the last run
+		// Include the files that are marked as gone, because their input may have moved before the last run.
+		if _, isLost := Deepest(lost, k.GetPath()); isLost && k.GetGone() {
 			files[i] = proto.CloneOf(k)
 			files[i].Gone = false
 		}
@@ -208,7 +214,8 @@ func gatherEvidence(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, l 
 	return nil
 }
 
-// newFoldersByName returns the listed folders outside the last run's inputs, by their last names.
+// newFoldersByName returns the listed folders that are outside the last run's inputs, keyed by their last path
+// element.
 func newFoldersByName(known *bookmarkpb.KnownFiles, l Listing) map[string]string {
 	folders, earlier, byName := pathsOf(l.Inputs), pathsOf(known.GetInputs()), map[string]string{}
 	for _, f := range l.Files {

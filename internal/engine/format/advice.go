@@ -14,8 +14,8 @@ var numberFormats = []reader.Dialect{
 	{Thousands: ' '}, {DecimalMark: ',', Thousands: ' '}, {Thousands: '\''}, {Thousands: '_'},
 }
 
-// CSVAdvice returns the flags that make numbers or NULLs of CSV values, and how many of the values
-// they explain. Table is as for note.Flag.
+// CSVAdvice suggests flags with which the given CSV values would be read as numbers or as NULL. It also returns
+// how many of the values those flags explain. The argument table is passed to note.Flag.
 func CSVAdvice(table string, values ...string) (flags string, explained int) {
 	var nulls, numbers, list []string
 	for _, value := range values {
@@ -35,8 +35,8 @@ func CSVAdvice(table string, values ...string) (flags string, explained int) {
 	return strings.Join(list, " and "), len(nulls) + len(numbers)
 }
 
-// numberFlags returns the flags for the format that reads most of the numbers. It offers both
-// meanings of the comma for numbers such as 1,234.
+// numberFlags returns the flags for the number format that parses the most of the given numbers. For an ambiguous
+// number such as 1,234, it offers both meanings of the comma.
 func numberFlags(table string, numbers []string) string {
 	counts := make([]int, len(numberFormats))
 	for i, d := range numberFormats {

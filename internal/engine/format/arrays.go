@@ -35,8 +35,8 @@ func hasArrays(f arrow.Field) bool {
 	return AnyField(f, func(f arrow.Field) bool { return FixedSize(f.Type) > 0 })
 }
 
-// noteNullArrays gives up the sizes of a column with a NULL array. Many versions of pyarrow can't
-// read such a column.
+// noteNullArrays stops recording the array sizes of any column that contains a NULL array. Many versions of
+// pyarrow can't read such a column if it has a fixed size.
 func (e *parquetEncoder) noteNullArrays(batch arrow.RecordBatch) {
 	for k := range e.arrays {
 		if anyValues(batch.Column(k), func(c arrow.Array) bool { return arrow.IsNested(c.DataType().ID()) && c.NullN() > 0 }) {
@@ -69,7 +69,8 @@ func (e *parquetEncoder) recordTypes() error {
 	return err
 }
 
-// withSizesOf returns a stored field with arrays where the given field has them.
+// withSizesOf returns the field stored, with its lists turned into fixed-size arrays wherever the field given has
+// arrays.
 func withSizesOf(stored, given arrow.Field) arrow.Field {
 	children, theirs := childrenOf(stored.Type), childrenOf(given.Type)
 	if len(children) == 0 || len(children) != len(theirs) {
@@ -91,11 +92,12 @@ func IsTensor(f arrow.Field) bool {
 	return name == tensorName && FixedSize(f.Type) > 0
 }
 
-// maxQueryArray is the most values that an array has in a query. DuckDB reserves room for 2,048 arrays
-// at once, which is over 1 GiB for images.
+// maxQueryArray is the maximum length of an array in a query. DuckDB reserves room for 2,048 arrays at once, which
+// would be over 1 GiB for images.
 const maxQueryArray = 1 << 14
 
-// IsLargeArray reports whether a type is an array that a query gets as a list.
+// IsLargeArray reports whether a type is an array that is too large for a query, which therefore gets it as a
+// list.
 func IsLargeArray(t arrow.DataType) bool {
 	values := 1
 	for ; FixedSize(t) > 0 && values <= maxQueryArray; t = childrenOf(t)[0].Type {

@@ -108,7 +108,8 @@ func (c *arrowChecker) checkMessage(data []byte) {
 	}
 }
 
-// checkFooter checks a file's footer, and the message of each block, which read returns.
+// checkFooter checks a file's footer, and the message of each block. The function read returns the message at an
+// offset.
 func (c *arrowChecker) checkFooter(data []byte, read func(offset int64) (*ipc.Message, error)) error {
 	const blockBytes = 24
 	f := rootTable(data)
@@ -133,7 +134,8 @@ func (c *arrowChecker) checkSchema(t flatTable) {
 	c.views = c.checkFields(t, schemaFields, 0)
 }
 
-// checkFields checks a vector of fields, and counts their views outside of dictionaries.
+// checkFields checks a vector of fields, and returns how many have a view type, not counting those inside
+// dictionaries.
 func (c *arrowChecker) checkFields(t flatTable, field, depth int) (views int) {
 	const binaryView, stringView = 23, 24
 	if depth > maxArrowDepth {

@@ -65,8 +65,8 @@ func ArrowRecords(from io.Reader) processor.Records {
 	}
 }
 
-// ReadArrowMessages is ReadArrowStream for messages in another framing. next returns io.EOF
-// after the last message.
+// ReadArrowMessages is like ReadArrowStream, but for messages with a different framing. The function next returns
+// one message at a time, and io.EOF after the last.
 func ReadArrowMessages(next func() (header, body []byte, err error)) (*ipc.Reader, error) {
 	var c arrowChecker
 	return arrowMessages(func() (_ *ipc.Message, err error) {
@@ -114,15 +114,15 @@ func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err
 	return r, rows, err
 }
 
-// arrowMessages returns the next checked message of a stream; io.EOF at the end.
+// arrowMessages is a function that returns the next checked message of a stream, or io.EOF at the end.
 type arrowMessages func() (*ipc.Message, error)
 
 func (next arrowMessages) reader() (*ipc.Reader, error) {
 	return ipc.NewReaderFromMessageReader(next, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
 }
 
-// Message reads the next message. An error that wraps io.EOF becomes plain text, because
-// ipc.Reader would take it for the stream's end.
+// Message reads the next message. An error that wraps io.EOF is flattened to its text, because ipc.Reader would
+// mistake it for the end of the stream.
 func (next arrowMessages) Message() (*ipc.Message, error) {
 	m, err := next()
 	if err != io.EOF && errors.Is(err, io.EOF) {
@@ -141,7 +141,7 @@ func (arrowMessages) Release() {}
 func (c *arrowChecker) readHeader(from io.Reader) (_ *memory.Buffer, err error) {
 	defer recoverMalformed(&err)
 	var size int32
-	if err = binary.Read(from, binary.LittleEndian, &size); size == -1 { // the marker, since Arrow 0.15
+	if err = binary.Read(from, binary.LittleEndian, &size); size == -1 { // -1 is the continuation marker of Arrow 0.15 and later
 		err = unexpectedEOF(binary.Read(from, binary.LittleEndian, &size))
 	}
 	if err != nil {
@@ -158,7 +158,7 @@ func (c *arrowChecker) readHeader(from io.Reader) (_ *memory.Buffer, err error) 
 	return memory.NewBufferBytes(header), nil
 }
 
-// readDeclared reads size bytes. Its buffer grows with the bytes that really arrive.
+// readDeclared reads size bytes. It doesn't trust size: the buffer grows only as bytes arrive.
 func readDeclared(from io.Reader, size, limit int64) (data []byte, err error) {
 	if size < 0 || size > limit {
 		return nil, errArrowSize
@@ -181,7 +181,7 @@ func unexpectedEOF(err error) error {
 // boundedAllocator limits the size that a compressed buffer may declare.
 type boundedAllocator struct{ memory.Allocator }
 
-// Allocate panics above the limit, which Arrow's readers return as an error.
+// Allocate panics if the size exceeds the limit. Arrow's readers turn that panic into an error.
 func (a boundedAllocator) Allocate(size int) []byte {
 	if size > maxArrowBody {
 		panic(errArrowSize)
@@ -189,7 +189,7 @@ func (a boundedAllocator) Allocate(size int) []byte {
 	return a.Allocator.Allocate(size)
 }
 
-// recoverMalformed turns a panic over malformed Arrow data into an error.
+// recoverMalformed turns a panic caused by malformed Arrow data into an error.
 func recoverMalformed(err *error) {
 	if p := recover(); p != nil {
 		*err = fmt.Errorf("malformed Arrow data: %v", p)

@@ -13,7 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// streamBatch and fileBatch read the first record batch of an Arrow file in the two ways.
+// streamBatch and fileBatch read the first record batch of Arrow data, as a stream and as a file.
 func streamBatch(data []byte) (arrow.RecordBatch, error) {
 	r, err := ReadArrowStream(bytes.NewReader(data[8:]))
 	if err != nil || !r.Next() {

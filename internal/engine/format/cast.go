@@ -134,11 +134,11 @@ func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType)
 	return converted, err
 }
 
-// parquetInterval is how many bytes an interval has in Parquet: months, days and
-// milliseconds.
+// parquetInterval is the size of a Parquet interval in bytes. It holds months, days and milliseconds.
 const parquetInterval = 12
 
-// intervals returns a function that reads the rows of a column as intervals; nil if its type has none.
+// intervals returns a function that reads the rows of a column as intervals, or nil if the column doesn't hold
+// intervals.
 func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
 	switch c := col.(type) {
 	case *array.FixedSizeBinary:
@@ -205,8 +205,8 @@ func mapRows[T any](col arrow.Array, to arrow.DataType, value func(row int) T) a
 
 func sameName(a, b arrow.Field) bool { return sqlname.Equal(a.Name, b.Name) }
 
-// withFieldsOf returns structs with the fields of another type, matched by name. New fields are NULL. It
-// returns nil if a field would be lost, or if the values are no structs.
+// withFieldsOf converts a struct column to the fields of another struct type, matching fields by name. New fields
+// are NULL. It returns nil if a field would be lost, or if the column is not a struct.
 func withFieldsOf(col arrow.Array, to *arrow.StructType) arrow.Array {
 	from, ok := col.DataType().(*arrow.StructType)
 	if !ok {

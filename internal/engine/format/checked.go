@@ -20,8 +20,8 @@ func Checked(b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	return b, array.ValidateRecordFull(b)
 }
 
-// CheckBounds returns an error if reading a worker's records would leave their buffers.
-// Unlike Checked, it allows any bytes in a text column, as Go functions can write them.
+// CheckBounds returns an error if reading a worker's records would go out of their buffers' bounds. Unlike
+// Checked, it allows arbitrary bytes in a text column, because Go functions can write such bytes.
 func CheckBounds(b arrow.RecordBatch) (err error) {
 	defer recoverMalformed(&err)
 	for _, column := range b.Columns() {

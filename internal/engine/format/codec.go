@@ -12,15 +12,15 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 )
 
-// Codec is the code for a row of package formats. Text and Parquet have only an encoder here: package
-// reader and DuckDB read them.
+// Codec holds the functions that read and write one of the formats in package formats. Text formats and Parquet
+// have only an encoder here, because package reader and DuckDB read them.
 type Codec struct {
 	// NewEncoder begins a file. It is nil for a format that is only for input.
 	NewEncoder func(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error)
 	// Read reads a file's decompressed content from its start. The caller validates the records.
 	Read func(content *bufio.Reader) (array.RecordReader, error)
-	// HasBlocks reports whether OpenBlocks can open a file with these first bytes. Both are nil for a
-	// format whose files can't be split.
+	// HasBlocks reports whether OpenBlocks can open a file that starts with the given bytes. Both functions are
+	// nil for a format whose files can't be split.
 	HasBlocks func(start []byte) bool
 	// OpenBlocks opens an uncompressed file, so that several batches can share it.
 	OpenBlocks func(file *io.SectionReader) (*FileBlocks, error)
@@ -45,11 +45,11 @@ var formatCodecs = map[pb.Format]Codec{
 	pb.Format_FORMAT_WEBDATASET: {NewEncoder: encodeShard}, // package source reads it
 }
 
-// CodecOf returns a format's codec; an empty one if it has none.
+// CodecOf returns a format's codec, or the zero Codec if the format has none.
 func CodecOf(f pb.Format) Codec { return formatCodecs[f] }
 
-// Register adds a format whose files have a schema. Call it from an init function in this package, or
-// in one that package source imports. It panics if the codec lacks a function that the row needs.
+// Register adds a format whose files have a schema. Call it from an init function, either in this package or in a
+// package that package source imports. It panics if the codec lacks a function that the format's row requires.
 func Register(row formats.Row, c Codec) {
 	if c.Read == nil || row.InputOnly != (c.NewEncoder == nil) || (c.HasBlocks == nil) != (c.OpenBlocks == nil) {
 		panic("format: " + row.Title + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")
@@ -62,8 +62,8 @@ func isArrowFile(start []byte) bool {
 	return bytes.HasPrefix(start, []byte(formats.Of(pb.Format_FORMAT_ARROW).Magic))
 }
 
-// readArrowContent reads an Arrow stream. The file format is a stream, too, between its magic bytes and
-// its footer.
+// readArrowContent reads an Arrow stream. It also reads Arrow's file format, which is a stream between magic bytes
+// and a footer.
 func readArrowContent(content *bufio.Reader) (array.RecordReader, error) {
 	if start, _ := content.Peek(8); isArrowFile(start) {
 		content.Discard(8)

@@ -34,7 +34,8 @@ func Distinct(schema *arrow.Schema) []string {
 	return reader.Distinct(names)
 }
 
-// FieldIndex finds a column by its exact name, or else in any case; -1 if there is none.
+// FieldIndex returns the index of the column with a name, or -1. It prefers an exact match, and otherwise ignores
+// case.
 func FieldIndex(schema *arrow.Schema, name string) int {
 	if exact := schema.FieldIndices(name); len(exact) > 0 {
 		return exact[0]
@@ -61,7 +62,8 @@ var integers = map[arrow.Type]func(arrow.Array) func(int) int64{
 	arrow.UINT8: widened[uint8, int64], arrow.UINT16: widened[uint16, int64], arrow.UINT32: widened[uint32, int64],
 }
 
-// Integers returns a function that reads the rows of a column; nil unless an int64 holds its type.
+// Integers returns a function that reads the rows of a column as int64. It returns nil unless the column's type
+// fits in an int64.
 func Integers(col arrow.Array) func(row int) int64 {
 	if read := integers[col.DataType().ID()]; read != nil {
 		return read(col)
@@ -69,7 +71,7 @@ func Integers(col arrow.Array) func(row int) int64 {
 	return nil
 }
 
-// Floats is Integers for floating-point numbers.
+// Floats is like Integers, but for floating-point numbers.
 func Floats(col arrow.Array) func(row int) float64 {
 	switch c := col.(type) {
 	case *array.Float16:
@@ -82,7 +84,8 @@ func Floats(col arrow.Array) func(row int) float64 {
 	return nil
 }
 
-// Times is Integers for dates and timestamps, in UTC. Times of day and durations count from 1970.
+// Times is like Integers, but for dates and timestamps, which it returns in UTC. Times of day and durations count
+// from the start of 1970.
 func Times(col arrow.Array) func(row int) time.Time {
 	switch c := col.(type) {
 	case *array.Date32:

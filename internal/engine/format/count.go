@@ -6,12 +6,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Counter counts the records of a text that comes in pieces. It accepts any bytes, and keeps
-// at most a few times MaxRecord of them. A record that is longer may count as several.
+// Counter counts the records of a text that arrives in pieces. It accepts any bytes, and buffers at most a few
+// times MaxRecord bytes. A longer record may be counted as several.
 type Counter struct {
 	dialect reader.Dialect
-	head    bool   // the header and what precedes it are not yet passed
-	rest    []byte // the unfinished record; of a plain line only its last byte
+	head    bool   // the header and any lines before it have not been skipped yet
+	rest    []byte // the unfinished record; for a plain line, only its last byte
 	tried   int    // the length of rest when it was last searched
 }
 
@@ -21,15 +21,15 @@ func NewCounter(d reader.Dialect) *Counter {
 	return &Counter{dialect: d, head: d.Header || d.Skip > 0}
 }
 
-// Count returns how many more records have ended with the next piece; last means that no
-// piece follows.
+// Count takes the next piece of text, and returns the number of records that end in it. The argument last is true
+// for the final piece.
 func (c *Counter) Count(text []byte, last bool) int64 {
 	d := &c.dialect
 	if d.Format != reader.CSV && d.RecordStart == nil {
 		return c.countLines(text, last)
 	}
 	if c.rest = append(c.rest, text...); len(c.rest) < 2*c.tried && !last {
-		return 0 // a long record is not searched again for each piece
+		return 0 // avoid searching a long record again for every piece
 	}
 	size, records := 0, 0
 	if c.head {
@@ -41,7 +41,7 @@ func (c *Counter) Count(text []byte, last bool) int64 {
 		size, records = size+whole, n
 	}
 	if int64(len(c.rest)-size)/2 > d.MaxRecord+1 {
-		size = len(c.rest) - 1 // the last byte stays, so that the record has an end
+		size = len(c.rest) - 1 // keep the last byte, so that the record is still counted when it ends
 	}
 	c.rest = append(c.rest[:0], c.rest[size:]...)
 	c.tried = len(c.rest)

@@ -33,11 +33,12 @@ type Encoder interface {
 type EncoderOptions struct {
 	// Header begins CSV with the names of the columns.
 	Header bool
-	// Delimiter of CSV; a comma when 0.
+	// Delimiter is the CSV delimiter. Zero means a comma.
 	Delimiter byte
-	// Escape stands before a quote inside a field of CSV; another quote when 0.
+	// Escape is the byte that precedes a quote inside a CSV field. Zero means that the quote is doubled.
 	Escape byte
-	// Existing has the columns that the records are converted to; nil to keep their own.
+	// Existing describes the files that the output already has. The records are converted to their columns. If it
+	// is nil, the records keep their own columns.
 	Existing *workpb.ExistingFiles
 	// KeepsPartitions stores the partition columns in the files too.
 	KeepsPartitions bool
@@ -47,15 +48,15 @@ type EncoderOptions struct {
 	Threads int
 	// Parquet has the compression and the size of row groups; nil for the defaults.
 	Parquet *pb.ParquetOptions
-	// Note gets a note for each column whose type or values change; may be nil. It may get a
-	// note several times.
+	// Note is called for each column whose type or values change when they are written. It may be called several
+	// times with the same note. It may be nil.
 	Note func(*pb.Note)
 
 	// categories are the text columns that a Parquet file declares as categories.
 	categories []string
 }
 
-// OptionsOf returns the options of a step. Tell becomes their Note.
+// OptionsOf returns the encoder options of a step. The function tell becomes EncoderOptions.Note.
 func OptionsOf(step *workpb.EncodeStep, tell func(*pb.Note)) EncoderOptions {
 	return EncoderOptions{
 		Header: step.GetHeader(), Delimiter: byte(step.GetDelimiter()), Escape: byte(step.GetEscape()), ArrowFile: step.GetArrowFile(),
@@ -76,7 +77,7 @@ func (o EncoderOptions) note(column, change string) {
 	}
 }
 
-// NoteLostType notes a column whose field is written as a text that doesn't give its values back.
+// NoteLostType reports a note if a column is written as text from which its values can't be restored.
 func (o EncoderOptions) NoteLostType(column string, field arrow.Field) {
 	if AnyField(field, func(f arrow.Field) bool { return slices.Contains(lostTypes, kindOf(reader.MarkOf(f))) }) {
 		o.note(column, noteText)
@@ -135,7 +136,7 @@ func encodeArrow(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, 
 	return storingEncoder{e, schema}, err
 }
 
-// noRecords writes an empty table whose columns are unknown.
+// noRecords is the encoder for an empty table whose columns are unknown.
 type noRecords struct{ Encoder }
 
 // Write has nothing to write: there are no records without columns.
@@ -174,7 +175,7 @@ func ValueTexts(batch arrow.RecordBatch) func(to []byte, row, column int) (text 
 
 func (c *column) null(i int) bool { return c.nulls && isNull(c.values, i) }
 
-// isNull is IsNull, but also right for Arrow's type Null.
+// isNull is like col.IsNull, but also works for Arrow's type Null.
 func isNull(col arrow.Array, i int) bool { return col.IsNull(i) || col.DataType().ID() == arrow.NULL }
 
 // mayNeedQuotes is false for types whose text never holds a usual delimiter.
@@ -265,11 +266,11 @@ func (d csvWriter) row(b []byte, columns []column, i int) []byte {
 	return append(b, '\n')
 }
 
-// special has the bytes that need quotes, beside the delimiter.
+// special marks the bytes, other than the delimiter, that force a field to be quoted.
 var special = [256]bool{'"': true, '\n': true, '\r': true}
 
-// quoteFrom puts the field at the end of b in quotes if it needs them. An empty text does, because
-// an empty field is NULL.
+// quoteFrom quotes the field b[start:] if it needs quotes. An empty string needs them, because an empty unquoted
+// field means NULL.
 func (d csvWriter) quoteFrom(b []byte, start int) []byte {
 	if len(b) > start && !slices.ContainsFunc(b[start:], func(c byte) bool { return special[c] || c == d.delimiter }) {
 		return b
@@ -304,7 +305,7 @@ func jsonRow(schema *arrow.Schema) func(b []byte, columns []column, i int) []byt
 	}
 }
 
-// Flush writes the rows that an encoder of text or of a table has gathered. It ignores other encoders.
+// Flush writes the rows that a text encoder or a table encoder has buffered. It ignores other encoders.
 func Flush(e Encoder) error {
 	switch e := e.(type) {
 	case notingEncoder:

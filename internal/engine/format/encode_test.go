@@ -21,7 +21,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// cell is a column of one value (and a null below it) and its text.
+// cell is a column with one value followed by a null, and the expected text of that value.
 type cell struct {
 	t    arrow.DataType
 	add  func(b array.Builder)
@@ -66,7 +66,7 @@ func value(v string) func(array.Builder) {
 	}
 }
 
-// cells hold DuckDB's text of values of many types.
+// cells returns values of many types, with DuckDB's text for each.
 func cells() []cell {
 	us := &arrow.TimestampType{Unit: arrow.Microsecond}
 	utc := &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}
@@ -119,7 +119,7 @@ func cells() []cell {
 	}
 }
 
-// twoRows is a batch with the cells in its first row and nulls in its second.
+// twoRows returns a batch with the cells in its first row and nulls in its second.
 func twoRows(cells []cell) arrow.RecordBatch {
 	var fields []arrow.Field
 	for i, c := range cells {

@@ -15,7 +15,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// This file converts a column to the type that a folder's files have. It fails for a value that would change.
+// This file converts a column to the type that it has in a folder's existing files. The conversion fails if a
+// value would change.
 
 func isNumberType(t arrow.DataType) bool {
 	return arrow.IsInteger(t.ID()) || arrow.IsFloating(t.ID()) || arrow.IsDecimal(t.ID())
@@ -38,7 +39,7 @@ func nestingOf(t arrow.DataType) string {
 	return ""
 }
 
-// jsonKindOf returns what a field's values are in JSON; "" if they can be anything.
+// jsonKindOf returns the JSON kind of a field's values, or "" if they can be of any kind.
 func jsonKindOf(f arrow.Field) string {
 	switch name, nesting := FieldType(f), nestingOf(f.Type); {
 	case name == "JSON":
@@ -55,8 +56,8 @@ func jsonKindOf(f arrow.Field) string {
 	return "string"
 }
 
-// fittedField returns the field in which values are written, given that of the folder's files. A struct keeps
-// its new fields, after those of the files.
+// fittedField returns the field to write, given the records' own field and the matching field of the folder's
+// files (theirs). A struct keeps its new fields, which come after the existing ones.
 func fittedField(own, theirs arrow.Field) arrow.Field {
 	own.Name, own.Nullable = theirs.Name, true
 	if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && hasOtherUnit(theirs) {
@@ -65,7 +66,7 @@ func fittedField(own, theirs arrow.Field) arrow.Field {
 	switch nesting := nestingOf(own.Type); {
 	case theirs.Type.ID() == arrow.NULL, FieldType(own) == FieldType(theirs):
 		return own
-	case kindOf(FieldType(theirs)) == "ENUM": // the files store its texts, and a new one may not be among its values
+	case kindOf(FieldType(theirs)) == "ENUM": // the files store an ENUM as text, and a new value may not be in the ENUM
 		return arrow.Field{Name: theirs.Name, Type: arrow.BinaryTypes.String, Nullable: true}
 	case nesting == "" || nesting != nestingOf(theirs.Type):
 		return theirs
@@ -75,7 +76,7 @@ func fittedField(own, theirs arrow.Field) arrow.Field {
 		if at := counterpart(theirs.Type, child, i); at < 0 {
 			children = append(children, child)
 		} else {
-			nullable := children[at].Nullable // a map's keys are not
+			nullable := children[at].Nullable // keep this, because a map's keys are not nullable
 			children[at] = fittedField(child, children[at])
 			children[at].Nullable = nullable
 		}
@@ -84,7 +85,8 @@ func fittedField(own, theirs arrow.Field) arrow.Field {
 	return own
 }
 
-// counterpart returns the index in a nested type for child i of another one; -1 if a struct lacks it.
+// counterpart returns the index of the child of the type in that corresponds to child i of another nested type.
+// Struct fields are matched by name, and the result is -1 if none matches.
 func counterpart(in arrow.DataType, child arrow.Field, i int) int {
 	if in.ID() != arrow.STRUCT {
 		return i
@@ -92,7 +94,7 @@ func counterpart(in arrow.DataType, child arrow.Field, i int) int {
 	return slices.IndexFunc(childrenOf(in), func(f arrow.Field) bool { return sameName(f, child) })
 }
 
-// mayConvert reports whether any value but NULL can convert between two fields without a change.
+// mayConvert reports whether any non-NULL value can be converted unchanged from one field to another.
 func mayConvert(from, to arrow.Field) bool {
 	own, theirs := FieldType(from), FieldType(to)
 	switch {
@@ -100,7 +102,7 @@ func mayConvert(from, to arrow.Field) bool {
 		return true
 	case nestingOf(to.Type) != "":
 		return nestingOf(from.Type) == nestingOf(to.Type)
-	case theirs == "VARCHAR": // the text of other types may not be the input's, as 1.1 for 1.10
+	case theirs == "VARCHAR": // other types may print differently from the input, as 1.1 for 1.10
 		return arrow.IsInteger(from.Type.ID()) || slices.Contains([]string{"HUGEINT", "UUID", "ENUM"}, kindOf(own))
 	case theirs == "UUID":
 		return own == "VARCHAR"
@@ -138,7 +140,8 @@ func convertExactly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) 
 	return unlessChanged(col, converted, func(row int) bool { return before(row).Equal(after(row)) })
 }
 
-// Plain returns a field whose lists are of Arrow's ordinary kind, and whose JSON and categories are plain texts.
+// Plain simplifies a field's type: all lists become ordinary Arrow lists, and JSON and categories become plain
+// text.
 func Plain(f arrow.Field) arrow.Field {
 	return MapField(f, func(f arrow.Field) arrow.Field {
 		if t, ok := f.Type.(*arrow.DictionaryType); ok {
@@ -153,10 +156,10 @@ func Plain(f arrow.Field) arrow.Field {
 	})
 }
 
-// MayConvert reports whether Convert can succeed for any value but NULL.
+// MayConvert reports whether Convert can succeed for any non-NULL value.
 func MayConvert(from, to arrow.Field) bool { return mayConvert(Plain(from), to) }
 
-// Convert converts values to exactly the type of a Plain field, or fails for one that would change. It matches the
+// Convert converts values to exactly the type of a Plain field. It fails if a value would change. It matches the
 // members of structs by name, and drops members that the field lacks. The caller releases the result.
 func Convert(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	from = Plain(from)
@@ -182,7 +185,8 @@ func changedValue(col arrow.Array, row int) error {
 	return fmt.Errorf("it has the value %.60q", Texts(col)(nil, row))
 }
 
-// unlessChanged returns the converted column, or releases it and fails for its first row that is not the same.
+// unlessChanged returns the converted column if the conversion preserved every row. Otherwise it releases that
+// column, and returns an error for the first changed row.
 func unlessChanged(col, converted arrow.Array, same func(row int) bool) (arrow.Array, error) {
 	for row := range col.Len() {
 		if col.IsValid(row) && !same(row) {
@@ -193,10 +197,11 @@ func unlessChanged(col, converted arrow.Array, same func(row int) bool) (arrow.A
 	return converted, nil
 }
 
-// convertNumbers takes a number for unchanged if its digits are, so that the DOUBLE 0.1 fits a DECIMAL.
+// convertNumbers converts numbers to another type. A number counts as unchanged if its decimal digits are the
+// same, so the DOUBLE 0.1 fits a DECIMAL.
 func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	from := col.DataType().ID()
-	isChecked := arrow.IsInteger(from) && !arrow.IsDecimal(to.ID()) // by Arrow, which is faster
+	isChecked := arrow.IsInteger(from) && !arrow.IsDecimal(to.ID()) // Arrow checks these casts itself, which is faster
 	widensFloat := from == arrow.FLOAT32 && to.ID() == arrow.FLOAT64
 	if isChecked || widensFloat {
 		if converted, err := compute.CastToType(context.Background(), col, to); err == nil {
@@ -221,7 +226,8 @@ func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	})
 }
 
-// appendNumberText returns false for a number that a builder's type can't hold. It may round.
+// appendNumberText parses a number and appends it to a builder. It may round, and returns false if the builder's
+// type can't hold the number.
 func appendNumberText(b array.Builder, text string) bool {
 	if t, ok := b.Type().(arrow.DecimalType); ok { // Arrow panics for a number that is much too large
 		if f, _ := strconv.ParseFloat(text, 64); !(math.Abs(f) <= math.Pow10(int(t.GetPrecision()-t.GetScale()))) {

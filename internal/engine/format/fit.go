@@ -18,12 +18,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Misfit returns the refusal of a result that doesn't fit its folder's files. The reason ends with advice.
+// Misfit returns the error for a result that doesn't fit the existing files of its folder. The reason should end
+// with advice.
 func Misfit(reason string, args ...any) error {
 	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputDiffers.New("reason", fmt.Sprintf(reason, args...)))
 }
 
-// typeMisfit refuses a column's type. Cause describes a value that doesn't convert, and may be nil.
+// typeMisfit returns the error for a column whose type doesn't fit. The argument cause describes a value that
+// can't be converted, and may be nil.
 func typeMisfit(own, theirs arrow.Field, cause error) error {
 	detail, advice := "", "give it the folder's type with CAST or --types"
 	if cause != nil {
@@ -36,7 +38,8 @@ func typeMisfit(own, theirs arrow.Field, cause error) error {
 	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", theirs.Name, wanted, FieldType(own), detail, advice)
 }
 
-// fitting says how records of one schema get the columns of a folder's files: their names, order and types.
+// fitting describes how to convert records of one schema to the columns of a folder's files, with the same names,
+// order and types.
 type fitting struct {
 	own, fitted *arrow.Schema
 	from        []int    // for each fitted column, its index in own; -1 if the records lack it
@@ -44,7 +47,8 @@ type fitting struct {
 	headerless  bool     // the files are CSV without a header, so columns are matched by position
 }
 
-// newFitting matches columns by name. A column may be missing or new, but both together look like a mistake.
+// newFitting matches the records' columns with the existing ones by name. It allows missing columns or new
+// columns, but not both at once, which is probably a mistake.
 func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, error) {
 	fields := own.Fields()
 	theirs, categories := existingFields(o.Existing)
@@ -94,17 +98,17 @@ func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, 
 	return f, nil
 }
 
-// needsColumn reports whether new files must have a column of the existing ones. JSON may leave out any, and a
-// format with types can't store a column without one.
+// needsColumn reports whether new files must include a column that the existing files have. JSON files may omit
+// any column. A typed format omits a column of type NULL, which it can't store.
 func needsColumn(file pb.Format, f arrow.Field) bool {
 	return file == pb.Format_FORMAT_CSV || file != pb.Format_FORMAT_JSON && f.Type.ID() != arrow.NULL
 }
 
-// columnKey is equal for names that readers take for one column.
+// columnKey normalizes a column's name. Two names have the same key if readers treat them as the same column.
 func columnKey(name string) string { return sqlname.Fold(strings.TrimSpace(name)) }
 
-// fittedColumn is fittedField for a format. JSON has only kinds of values, but its readers fail on a column with
-// both dates and timestamps.
+// fittedColumn is like fittedField, but takes the file format into account. In JSON, only the kind of value must
+// match. The exception is that dates and timestamps can't be mixed in a column, because readers fail on that.
 func fittedColumn(file pb.Format, own, theirs arrow.Field) arrow.Field {
 	mixesTimes := isLocalTime(own.Type) && isLocalTime(theirs.Type) && own.Type.ID() != theirs.Type.ID()
 	if file != pb.Format_FORMAT_JSON || theirs.Type.ID() == arrow.NULL || mixesTimes {
@@ -137,7 +141,8 @@ func (f *fitting) apply(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error
 	return array.NewRecordBatch(f.fitted, columns, batch.NumRows()), nil
 }
 
-// partitionFitting gives the partition columns the names that a folder has, and the types that it records.
+// partitionFitting returns a fitting that gives the partition columns the names and the recorded types of an
+// existing folder.
 func partitionFitting(own *arrow.Schema, existing *workpb.ExistingFiles) *fitting {
 	f, fields := &fitting{own: own}, own.Fields()
 	for i, field := range fields {
@@ -161,7 +166,7 @@ func (o EncoderOptions) FitPartitions(batch arrow.RecordBatch) (arrow.RecordBatc
 	return partitionFitting(batch.Schema(), o.Existing).apply(batch)
 }
 
-// NoteFolder notes a value in a path of new folders that makes readers take a column for text.
+// NoteFolder reports a note if a value in a new folder path could make readers treat a partition column as text.
 func (o EncoderOptions) NoteFolder(folders string) {
 	for i, example := range o.Existing.GetExamples()[:min(len(o.Existing.GetExamples()), len(o.Existing.GetPartitions()))] {
 		c := o.Existing.GetPartitions()[i]
@@ -176,8 +181,8 @@ func (o EncoderOptions) NoteFolder(folders string) {
 	}
 }
 
-// CheckFit refuses columns that can't fit a step's existing files, whatever their values. MayBeNull reports
-// whether a column of a type may have only NULLs, which fit any type.
+// CheckFit returns an error for columns that can't fit a step's existing files, whatever their values are. The
+// function mayBeNull reports whether a column of a given type might hold only NULLs, which fit any type.
 func CheckFit(step *workpb.EncodeStep, columns []*workpb.Column, mayBeNull func(typ string) bool) error {
 	existing := step.GetExisting()
 	fittings := []*fitting{partitionFitting(SchemaOf(columns), existing)}
@@ -201,8 +206,8 @@ func CheckFit(step *workpb.EncodeStep, columns []*workpb.Column, mayBeNull func(
 	return nil
 }
 
-// fittingEncoder writes records with the columns of a folder's files. Without a record it writes nothing, since
-// the columns of an empty result may be made up.
+// fittingEncoder writes records with the columns of a folder's existing files. If there are no records, it writes
+// nothing, because the columns of an empty result may be placeholders.
 type fittingEncoder struct {
 	file    pb.Format
 	to      io.Writer

@@ -22,9 +22,9 @@ const nullFolder = "__HIVE_DEFAULT_PARTITION__"
 // isNullFolder reports whether the value in a folder's name, still escaped, stands for NULL.
 func isNullFolder(value string) bool { return value == nullFolder || sqlname.Equal(value, "NULL") }
 
-// AppendFolder appends the name of a value's folder. It escapes the value as in a URL, like DuckDB, but keeps
-// printable characters beyond ASCII, because Spark decodes each escaped byte as a character. Of a text that
-// readers would take for NULL, it also escapes the first byte.
+// AppendFolder appends the name of a value's folder. Like DuckDB, it escapes the value as in a URL. But it leaves
+// printable non-ASCII characters unescaped, because Spark decodes each escaped byte as a separate character. If
+// readers would mistake the text for NULL, it also escapes the first byte.
 func AppendFolder(to []byte, column string, value []byte, null bool) []byte {
 	to = append(append(to, column...), '=')
 	if null {
@@ -50,8 +50,8 @@ func isUnreserved(c byte) bool {
 	return isLetter || isDigit || strings.IndexByte("-_.~", c) >= 0
 }
 
-// FolderValues yields the name and the escaped value of each folder such as country=AT in a path of
-// folders, from the innermost one.
+// FolderValues yields the column name and the escaped value of each partition folder in a path, such as
+// country=AT. It starts with the innermost folder.
 func FolderValues(folders string) iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
 		for rest := folders; strings.Contains(rest, "="); {
@@ -77,7 +77,7 @@ func FolderText(escaped string) (string, bool) {
 	return escaped, true
 }
 
-// ValueKind says what a text spells.
+// ValueKind is the kind of value that a text represents.
 type ValueKind int
 
 // The kinds of values.
@@ -89,14 +89,14 @@ const (
 	BoolValue
 )
 
-// Value is a value without its spelling: 1 equals 1.0, and a date equals its midnight. A number with a
-// leading zero is a text.
+// Value is a value independent of its spelling: 1 equals 1.0, and a date equals midnight of that day. A number
+// with a leading zero counts as text.
 type Value struct {
 	Kind      ValueKind
 	canonical string
 }
 
-// FolderValue returns the value in a folder's name. A time without an offset is in the zone.
+// FolderValue returns the value in a folder's name. A time without an offset is interpreted in the given zone.
 func FolderValue(escaped string, zone *time.Location) Value {
 	if text, ok := FolderText(escaped); ok {
 		return valueOfText(text, zone)
@@ -114,7 +114,7 @@ func valueOfText(text string, zone *time.Location) Value {
 		return Value{NumberValue, strings.TrimSuffix(lower, "inity")}
 	}
 	if numberSyntax().MatchString(text) {
-		number, _ := new(big.Rat).SetString(text) // the syntax is right
+		number, _ := new(big.Rat).SetString(text) // can't fail: the syntax was checked
 		return Value{NumberValue, number.RatString()}
 	}
 	spaced := strings.Replace(text, "T", " ", 1)

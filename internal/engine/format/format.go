@@ -5,5 +5,5 @@ package format
 
 import "github.com/millrace/millrace/internal/engine/processor"
 
-// Skip takes a bad record, as Attempt.Skip does. It returns nil if the record may be left out.
+// Skip handles a bad record, as Attempt.Skip does. It returns nil if the record may be left out.
 type Skip func(bad *processor.BadRecord) error

@@ -16,16 +16,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A form is the part of an Arrow field that DuckDB's types lack. A column that a query only passes on gets it back.
+// A form holds the properties of an Arrow field that DuckDB's types can't express. If a query passes a column
+// through unchanged, the column gets its form back afterwards.
 
 const (
-	// listedTensorKey has the size and the shape of a tensor that Parquet stores as a list.
+	// listedTensorKey is the metadata key for the size and the shape of a tensor that Parquet stores as a list.
 	listedTensorKey = "millrace.tensor"
 	tensorName      = "arrow.fixed_shape_tensor"
 	shapeKey        = "ARROW:extension:metadata"
 )
 
-// FormOf returns a field's form; nil if it has none. Time zones and half floats count only in values from Python.
+// FormOf returns a field's form, or nil if it has none. Time zones and half floats are part of the form only for
+// values from Python.
 func FormOf(f arrow.Field, fromPython bool) *workpb.Form {
 	form := &workpb.Form{Parts: map[string]*workpb.Form{}, Half: fromPython && f.Type.ID() == arrow.FLOAT16}
 	form.Python, _ = f.Metadata.GetValue(PythonKey)
@@ -61,7 +63,8 @@ func partName(t arrow.DataType, i int) string {
 	return strconv.Itoa(i)
 }
 
-// CommonForm returns the form for the values of two columns.
+// CommonForm returns the form of a column that mixes the values of two columns. It keeps only properties that both
+// forms share.
 func CommonForm(a, b *workpb.Form) *workpb.Form {
 	switch {
 	case proto.Equal(a, b):
@@ -97,7 +100,7 @@ func HasForms(columns []*workpb.Column) bool {
 	return slices.ContainsFunc(columns, func(c *workpb.Column) bool { return c.GetForm() != nil })
 }
 
-// WithForms gives a query's records the forms of its result's columns. The caller releases the result.
+// WithForms applies the forms of the result columns to a query's records. The caller releases the result.
 func WithForms(batch arrow.RecordBatch, result []*workpb.Column) (arrow.RecordBatch, error) {
 	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
 	for i := range min(len(fields), len(result)) {
@@ -116,7 +119,7 @@ func WithForms(batch arrow.RecordBatch, result []*workpb.Column) (arrow.RecordBa
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
 }
 
-// formed returns a field with those parts of a form that fit its type.
+// formed applies a form to a field. It skips the parts of the form that don't fit the field's type.
 func formed(f arrow.Field, form *workpb.Form) arrow.Field {
 	if form == nil {
 		return f
@@ -144,8 +147,8 @@ func formed(f arrow.Field, form *workpb.Form) arrow.Field {
 	return f
 }
 
-// Retyped returns values in a type that differs only in its metadata, or has the type Null for some parts. The
-// caller releases the result.
+// Retyped returns the same values with a new type. The new type may differ only in its metadata, or in having the
+// type Null for some parts. The caller releases the result.
 func Retyped(data arrow.ArrayData, to arrow.DataType) arrow.Array {
 	nested, isNested := to.(arrow.NestedType)
 	switch {

@@ -9,7 +9,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// The keys of an extension type in a field's metadata. They stay there if Arrow's library lacks the type.
+// These metadata keys describe a field's extension type. Arrow's library leaves them in the metadata if it doesn't
+// know the type.
 const (
 	extensionKey         = "ARROW:extension:name"
 	extensionMetadataKey = "ARROW:extension:metadata"
@@ -36,7 +37,7 @@ func isGeometry(f arrow.Field) bool {
 func crsOf(f arrow.Field) any {
 	var described struct{ CRS any }
 	text, _ := f.Metadata.GetValue(extensionMetadataKey)
-	_ = json.Unmarshal([]byte(text), &described) // then it has none
+	_ = json.Unmarshal([]byte(text), &described) // on error, there is no coordinate system
 	return described.CRS
 }
 
@@ -55,7 +56,8 @@ func geoMetadata(schema *arrow.Schema) string {
 	if len(columns) == 0 {
 		return ""
 	}
-	text, _ := json.Marshal(map[string]any{"version": "1.0.0", "primary_column": primary, "columns": columns}) // it came from JSON
+	// This can't fail, because the values came from JSON.
+	text, _ := json.Marshal(map[string]any{"version": "1.0.0", "primary_column": primary, "columns": columns})
 	return string(text)
 }
 
@@ -85,7 +87,7 @@ const (
 
 var (
 	geometryKinds = []string{"POINT", "LINESTRING", "POLYGON", "MULTIPOINT", "MULTILINESTRING", "MULTIPOLYGON", "GEOMETRYCOLLECTION"}
-	// dimensionNames and dimensions are indexed by the thousands of a geometry's code.
+	// dimensionNames and dimensions are indexed by a geometry's type code divided by 1000.
 	dimensionNames = []string{" ", " Z ", " M ", " ZM "}
 	dimensions     = []int{2, 3, 3, 4}
 )
@@ -93,7 +95,7 @@ var (
 // maxGeometryDepth limits how deeply collections are nested.
 const maxGeometryDepth = 100
 
-// take returns the next n bytes, at most 8. They are zeros after the end.
+// take returns the next n bytes, at most 8. Past the end of the data, it returns zeros.
 func (g *geometryText) take(n int) []byte {
 	if len(g.in) < n {
 		g.broken = true
@@ -104,7 +106,8 @@ func (g *geometryText) take(n int) []byte {
 	return taken
 }
 
-// geometry converts one geometry. The parts of a MULTI geometry are not named.
+// geometry converts one geometry. If named is false, it omits the type's name, as for the parts of a MULTI
+// geometry.
 func (g *geometryText) geometry(named bool, depth int) {
 	if g.order = binary.LittleEndian; g.take(1)[0] == 0 {
 		g.order = binary.BigEndian
@@ -135,7 +138,7 @@ func (g *geometryText) geometry(named bool, depth int) {
 	}
 }
 
-// list converts a count, and as many items.
+// list reads a count, and then converts that many items.
 func (g *geometryText) list(item func()) {
 	count := g.order.Uint32(g.take(4))
 	if count == 0 {

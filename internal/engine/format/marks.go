@@ -13,20 +13,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Arrow lacks some of DuckDB's types. Their values are in a field of another type, and the field's mark
-// names DuckDB's type: see reader.Mark. Parquet and Arrow files keep the marks, so that a query reads these
-// columns back in their types.
+// Arrow lacks some of DuckDB's types. Values of such a type are stored in a field of another type, and the field
+// has a mark that names the DuckDB type (see reader.Mark). Parquet and Arrow files keep the marks, so that a query
+// reads these columns back with their original types.
 
 var (
-	// textTypes leave DuckDB as their text, because its export to Arrow would change their values.
+	// textTypes are exported from DuckDB as text, because DuckDB's export to Arrow would change their values.
 	textTypes = []string{"UHUGEINT", "BIGNUM", "BIT", "TIME WITH TIME ZONE", "UNION", "VARIANT"}
-	// lostTypes don't get their values back from their text.
+	// lostTypes are the types whose values can't be restored from their text.
 	lostTypes = []string{"UNION", "VARIANT"}
-	// exportedTypes keep their values in DuckDB's export, but get the Arrow type of another.
+	// exportedTypes keep their values in DuckDB's export, but share their Arrow type with another DuckDB type.
 	exportedTypes = []string{"HUGEINT", "UUID", "JSON", "ENUM", "GEOMETRY"}
 )
 
-// PythonKey is the key of the mark that names a field's Python type, where the Arrow type doesn't tell it.
+// PythonKey is the key of the mark that names a field's Python type. It is used if the Arrow type alone doesn't
+// determine the Python type.
 const PythonKey = "millrace.python"
 
 // kindOf returns the name of a type without its parameters: ENUM for ENUM('a', 'b').
@@ -46,7 +47,8 @@ func ExportedType(typ string) string {
 	})
 }
 
-// Restorable returns the columns that a query can make of another query's records.
+// Restorable returns the columns with the types that a later query can restore from the records. Each of the
+// lostTypes becomes VARCHAR.
 func Restorable(columns []*workpb.Column) []*workpb.Column {
 	restorable := slices.Clone(columns)
 	for i, c := range columns {
@@ -63,7 +65,7 @@ func Restorable(columns []*workpb.Column) []*workpb.Column {
 	return restorable
 }
 
-// Marked returns a schema whose fields have the marks of the columns' types, at any depth.
+// Marked returns the schema with a mark on each field, at any depth, whose column has a type that Arrow lacks.
 func Marked(schema *arrow.Schema, columns []*workpb.Column) *arrow.Schema {
 	fields := schema.Fields()
 	for i := range min(len(fields), len(columns)) {
@@ -122,7 +124,7 @@ func withChildren(t arrow.DataType, children []arrow.Field) arrow.DataType {
 	return t
 }
 
-// MapField changes a field, and then each field inside the result.
+// MapField applies a change to a field, and then recursively to each field nested in the result.
 func MapField(f arrow.Field, change func(arrow.Field) arrow.Field) arrow.Field {
 	f = change(f)
 	children := childrenOf(f.Type)
@@ -154,20 +156,22 @@ func HasMarks(f arrow.Field) bool {
 }
 
 var (
-	// typeMark matches the marks that name a type to restore. Marks come from files, and become part of SQL.
+	// typeMark matches the marks that name a type to restore. The check is needed because marks come from files,
+	// and are inserted into SQL.
 	typeMark = regexp.MustCompile(`^(U?HUGEINT|BIGNUM|BIT|UUID|JSON|INTERVAL|TIME WITH TIME ZONE|TIME_NS|TIMESTAMP_M?S|GEOMETRY|(ENUM|GEOMETRY)\('[^']*'((, )?'[^']*')*\))$`)
 	// sizeMark matches the mark of a list that is an array of a fixed size.
 	sizeMark = regexp.MustCompile(`^\[[1-9]\d{0,4}\]$`)
 )
 
-// storedAs has the types in which marked values are stored, as TypeName calls them, unless that is VARCHAR alone.
+// storedAs maps each mark to the types, as named by TypeName, in which its values may be stored. The values of all
+// other marks are stored as VARCHAR.
 var storedAs = map[string][]string{
 	"HUGEINT": {"DECIMAL(38,0)"}, "TIMESTAMP_S": {"TIMESTAMP_MS"}, "TIMESTAMP_MS": {"TIMESTAMP_MS"}, "INTERVAL": {"BLOB"},
 	"UUID": {"VARCHAR", "BLOB", "UUID"}, "JSON": {"VARCHAR", "BLOB", "JSON"}, "GEOMETRY": {"VARCHAR", "BLOB"},
 }
 
-// fits reports whether Millrace could have given a type a mark. Other programs keep the metadata of a column
-// whose type they change, and a cast to the mark's type would then change its values.
+// fits reports whether Millrace could have put a mark on a field of the given type. Other programs may change a
+// column's type but keep its metadata. Casting to the mark's type would then change the values.
 func fits(mark string, t arrow.DataType) bool {
 	switch types, listed := storedAs[kindOf(mark)]; {
 	case mark == "":
@@ -180,7 +184,7 @@ func fits(mark string, t arrow.DataType) bool {
 	return typeMark.MatchString(mark) && TypeName(t) == "VARCHAR"
 }
 
-// FieldType is TypeName, but with the types that the field's marks name, and with lists for large arrays.
+// FieldType is like TypeName, but uses the types that the field's marks name, and turns large arrays into lists.
 func FieldType(f arrow.Field) string {
 	mark := reader.MarkOf(f)
 	list, isList := f.Type.(*arrow.ListType)
@@ -197,8 +201,8 @@ func FieldType(f arrow.Field) string {
 	return typeName(f.Type, FieldType)
 }
 
-// WithMarksOf returns a field of a Parquet file with those marks of its recorded Arrow field that fit it.
-// The size of a recorded array counts as a mark.
+// WithMarksOf copies marks to a Parquet file's field from the Arrow field that is recorded in the footer. It
+// copies only marks that fit. The size of a recorded array counts as a mark.
 func WithMarksOf(stored, recorded arrow.Field) arrow.Field {
 	if children, theirs := childrenOf(stored.Type), childrenOf(recorded.Type); len(children) > 0 && len(children) == len(theirs) {
 		for i := range children {
@@ -216,17 +220,17 @@ func WithMarksOf(stored, recorded arrow.Field) arrow.Field {
 	return stored
 }
 
-// ForeignKeys returns the keys of the metadata that other programs have added, and that no result has.
+// ForeignKeys returns the metadata keys that other programs have added. Results don't keep such metadata.
 func ForeignKeys(keys []string) []string {
 	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
 		return key == "geo" || key == "PARQUET:field_id" || strings.HasPrefix(key, "ARROW:") || strings.HasPrefix(key, "millrace.")
 	})
 }
 
-// foldersKey is the key, in a schema's metadata, of the types of the columns that name a file's folders.
+// foldersKey is the key in a schema's metadata that holds the types of a file's partition columns.
 const foldersKey = "millrace.folders"
 
-// FolderMetadata returns the metadata for a file whose folders are named after some fields.
+// FolderMetadata returns the metadata that records the types of a file's partition columns.
 func FolderMetadata(fields []arrow.Field) *arrow.Metadata {
 	types := map[string]string{}
 	for _, f := range fields {

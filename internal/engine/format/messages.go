@@ -21,7 +21,8 @@ const (
 	KafkaPartition = "kafka_partition"
 	KafkaOffset    = "kafka_offset"
 	KafkaHeaders   = "kafka_headers"
-	// KafkaTombstone is true for a message without a value. Only a query that names it gets such messages.
+	// KafkaTombstone is a column that is true for a message without a value. A query gets such messages only if it
+	// uses this column.
 	KafkaTombstone = "kafka_tombstone"
 )
 
@@ -36,7 +37,7 @@ func EnvelopeColumns() []*workpb.Column { return slices.Clone(envelopeColumns) }
 
 func hasMessages(part processor.Part) bool { return len(part.Messages) > 0 || part.Fetch != nil }
 
-// EnvelopeOf returns the names of the EnvelopeColumns that are among some columns.
+// EnvelopeOf returns the names of the given columns that are EnvelopeColumns.
 func EnvelopeOf(columns []*workpb.Column) (names []string) {
 	for _, c := range envelopeColumns {
 		if Find(columns, c.GetName()) != nil {
@@ -46,7 +47,7 @@ func EnvelopeOf(columns []*workpb.Column) (names []string) {
 	return names
 }
 
-// fetchedBlocks is Blocks for a part that is still in its topic.
+// fetchedBlocks is like Blocks, for a part whose messages must still be fetched from Kafka.
 func fetchedBlocks(ctx context.Context, part processor.Part, maxRecord int64, envelope []string, buffer func() []byte) iter.Seq2[reader.Block, error] {
 	return func(yield func(reader.Block, error) bool) {
 		for got, err := range part.Fetch(ctx, envelope) {
@@ -65,7 +66,8 @@ func fetchedBlocks(ctx context.Context, part processor.Part, maxRecord int64, en
 	}
 }
 
-// messageBlocks is Blocks for a text of messages. It reports whether more blocks are wanted.
+// messageBlocks is like Blocks, for the text of fetched messages. It reports whether the consumer wants more
+// blocks.
 func messageBlocks(ctx context.Context, text io.Reader, messages []reader.Message, buffer func() []byte, yield func(reader.Block, error) bool) bool {
 	for len(messages) > 0 {
 		memory, n, size := buffer(), 1, messages[0].Bytes

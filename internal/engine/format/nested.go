@@ -23,14 +23,15 @@ func nested(col arrow.Array, s style) appender {
 		return structs(c, s, false)
 	case array.ListLike:
 		return list(c, "[]", s, item(c.ListValues(), c.DataType().(arrow.ListLikeType).ElemField(), s))
-	case *extensions.UUIDArray: // its own text is wanted, not its bytes
+	case *extensions.UUIDArray: // print a UUID's text, not its bytes
 	case array.ExtensionArray:
 		return text(c.Storage(), s)
 	}
 	return nil
 }
 
-// item makes the appender of values inside others. It also writes NULL, and quotes text if needed.
+// item returns the appender for the values inside a nested value. This appender also handles NULL, and quotes text
+// if needed.
 func item(col arrow.Array, f arrow.Field, s style) appender {
 	_, isJSON := col.(*extensions.JSONArray)
 	inner, null, quote := fieldText(col, f, s), "NULL", s == plain && (isJSON || isText(col.DataType()))

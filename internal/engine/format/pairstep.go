@@ -30,7 +30,7 @@ func NewPairStep(step *workpb.PairStep) processor.StepFunc {
 func splitLines(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	pairs := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf(PairColumns()))
 	defer pairs.Release()
-	if err := out.WriteRecords(pairs.NewRecordBatch()); err != nil { // it carries the schema
+	if err := out.WriteRecords(pairs.NewRecordBatch()); err != nil { // an empty batch carries the schema
 		return err
 	}
 	keys, rests := pairs.Field(0).(*array.BinaryBuilder), pairs.Field(1).(*array.BinaryBuilder)

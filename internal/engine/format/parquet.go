@@ -35,7 +35,8 @@ const (
 // unless it has this form. A test keeps the number equal to the program's version.
 const createdBy = "millrace version 0.1.0"
 
-// largestRowGroup ends a row group before it has the rows that the job asks for. It is in bytes of memory.
+// largestRowGroup is the maximum size of a row group in memory, in bytes. It applies even if the job asks for more
+// rows per group.
 const largestRowGroup = 1 << 30
 
 // codecs are Arrow's names of the compressions.
@@ -65,24 +66,24 @@ func init() {
 // parquetMagic begins and ends a Parquet file.
 const parquetMagic = "PAR1"
 
-// parquetEncoder writes a Parquet file. Its records have the types that storage chooses.
+// parquetEncoder writes a Parquet file. Its records already have the types that the type storage has chosen.
 //
-// Arrow's writer has one thread. To use several, each row group is encoded as a file of its own
-// in memory, and these files are joined.
+// Arrow's writer is single-threaded. To use several threads, each row group is encoded in memory as a separate
+// file, and these files are then joined.
 type parquetEncoder struct {
 	w          io.Writer
 	schema     *arrow.Schema
 	leaves     [][]*schema.Column  // the Parquet columns of each field
-	arrays     map[int]arrow.Field // the given fields whose arrays keep their sizes, by index
+	arrays     map[int]arrow.Field // the input fields whose array sizes go into the footer, by index
 	categories []string            // see EncoderOptions
 	threads    int
 	codec      compress.Compression
 	maxRows    int64  // of a row group
 	maxBytes   uint64 // of a row group, in memory
 
-	batches  []arrow.RecordBatch // of the next row group
-	rows     int64               // in batches
-	bytes    uint64              // of memory in batches
+	batches  []arrow.RecordBatch // the batches of the next row group
+	rows     int64               // the number of rows in batches
+	bytes    uint64              // the memory size of batches
 	encoding []func() (*rowGroupFile, error)
 	footer   *metadata.FileMetaData // nil until the first row group is written
 	written  int64                  // bytes
@@ -103,7 +104,7 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 	}
 	if rows := int64(o.Parquet.GetRowGroupSize()); rows > 0 {
 		e.maxRows, e.maxBytes = rows, largestRowGroup
-		e.threads = min(e.threads, int(8*rowGroupRows/rows)) // each holds a row group in memory
+		e.threads = min(e.threads, int(8*rowGroupRows/rows)) // each thread holds a row group in memory
 	}
 	described, err := pqarrow.ToParquet(stored, nil, pqarrow.DefaultWriterProps())
 	if err != nil {
@@ -144,14 +145,14 @@ func (e *parquetEncoder) startRowGroup() {
 	encoded := sync.OnceValues(func() (*rowGroupFile, error) { return e.encodeRowGroup(batches) })
 	if e.threads > 0 {
 		go func() {
-			defer func() { _ = recover() }() // drain gets the same panic
+			defer func() { _ = recover() }() // ignore a panic here: it is repeated in drain
 			_, _ = encoded()
 		}()
 	}
 	e.encoding, e.batches, e.rows, e.bytes = append(e.encoding, encoded), nil, 0, 0
 }
 
-// drain writes the oldest row groups until only keep are being encoded.
+// drain writes the oldest row groups, until at most keep row groups are pending.
 func (e *parquetEncoder) drain(keep int) error {
 	for ; len(e.encoding) > keep; e.encoding = e.encoding[1:] {
 		file, err := e.encoding[0]()
@@ -170,8 +171,8 @@ func (e *parquetEncoder) drain(keep int) error {
 // rowGroupFile is a Parquet file of at most one row group.
 type rowGroupFile struct {
 	*bytes.Buffer
-	statistics map[int]*metadata.EncodedStatistics // that its footer lacks, by Parquet column
-	withEmpty  []int                               // the Parquet columns that may have the empty text
+	statistics map[int]*metadata.EncodedStatistics // statistics that the file's footer lacks, by Parquet column
+	withEmpty  []int                               // the Parquet columns that may contain an empty string
 }
 
 var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
@@ -228,8 +229,8 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 	return out, w.Close()
 }
 
-// hasOrder reports whether a minimum and a maximum describe a column. They leave NaN out, so readers would
-// skip its rows. Intervals have no order in Parquet.
+// hasOrder reports whether min/max statistics are safe to write for a column. They are not if the column has a
+// NaN: the statistics omit NaN, so readers would skip those rows. Intervals have no order in Parquet.
 func hasOrder(field arrow.Field, column *arrow.Chunked) bool {
 	return !AnyField(field, isInterval) && !slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, hasNaN) })
 }
@@ -240,7 +241,7 @@ func isInterval(f arrow.Field) bool {
 
 // annotateIntervals gives intervals their type in the footer, which Arrow's writer can't do.
 func (e *parquetEncoder) annotateIntervals() {
-	var intervals []bool // for each leaf with the size of an interval
+	var intervals []bool // whether each leaf of an interval's size really is an interval
 	for _, field := range e.schema.Fields() {
 		AnyField(field, func(f arrow.Field) bool {
 			if arrow.TypeEqual(f.Type, intervalBin) {
@@ -265,7 +266,7 @@ func setEnum[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(v
 // appendFile writes the row groups of a Parquet file, and adds them to the footer.
 func (e *parquetEncoder) appendFile(from *rowGroupFile) error {
 	file := from.Bytes()
-	end := len(file) - 4 - len(parquetMagic) // of the footer; its size and the magic follow
+	end := len(file) - 4 - len(parquetMagic) // the end of the footer; its size and the magic follow
 	start := end - int(binary.LittleEndian.Uint32(file[end:]))
 	footer, err := metadata.NewFileMetaData(file[start:end], nil)
 	if err != nil {
@@ -282,7 +283,9 @@ func (e *parquetEncoder) appendFile(from *rowGroupFile) error {
 				stats.MinValue = []byte{}
 			}
 		}
-		group.Ordinal = nil // only encrypted files need it, and Rust's reader refuses a file in which only some have one
+		// Only encrypted files need ordinals, and Rust's reader refuses a file in which only some row groups have
+		// one.
+		group.Ordinal = nil
 	}
 	data := file[:start]
 	if e.footer == nil {

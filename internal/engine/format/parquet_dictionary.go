@@ -9,14 +9,14 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// The limits of a column's dictionary in one row group. A column that exceeds them is written plainly.
+// These limit a column's dictionary in one row group. A column that exceeds them is written without a dictionary.
 const (
-	// dictionaryBytes limits the dictionaries that Arrow's writer finds.
+	// dictionaryBytes limits the dictionaries that Arrow's writer builds.
 	dictionaryBytes = 256 << 10
-	// textDictionaryBytes limits those of withDictionary.
+	// textDictionaryBytes limits the dictionaries that withDictionary builds.
 	textDictionaryBytes = 1 << 20
-	// dictionaryWords is so small that a row group's indices fit one page. Arrow's writer counts the
-	// NULLs of all such indices in the first page's statistics.
+	// dictionaryWords limits the number of entries. It is small enough for a row group's indices to fit in one
+	// page. That matters because Arrow's writer counts the NULLs of all pages in the first page's statistics.
 	dictionaryWords = 1 << 15
 )
 
@@ -31,7 +31,7 @@ func mayRepeat(column *arrow.Chunked) bool {
 	if column.Len()-column.NullN() < sampleStep*sampleStep {
 		return true // the sample would be too small
 	}
-	steps := rand.NewPCG(1, 1) // the same rows give the same file
+	steps := rand.NewPCG(1, 1) // a fixed seed, so that the same rows give the same file
 	seen, seed := make(map[uint64]bool, column.Len()/sampleStep), maphash.MakeSeed()
 	sampled, row := 0, 0
 	for _, chunk := range column.Chunks() {
@@ -64,8 +64,9 @@ func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
 	return maphash.Bytes(seed, data.Buffers()[1].Bytes()[(data.Offset()+row)*size:][:size]), true
 }
 
-// withDictionary encodes a text column with a dictionary. It returns the column and false if that is
-// empty or too large. Arrow's writer could find the dictionary, but allocates memory for each row.
+// withDictionary encodes a text column with a dictionary. If the dictionary would be empty or too large, it
+// returns the unchanged column and false. Arrow's writer could build the dictionary itself, but it allocates
+// memory for each row.
 func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
 	known, words := map[string]int32{}, array.NewStringBuilder(memory.DefaultAllocator)
 	indices := array.NewInt32Builder(memory.DefaultAllocator)
@@ -101,8 +102,8 @@ func dictionaryOr(plain *arrow.Chunked, indices, values arrow.Array) (*arrow.Chu
 	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices, values)}), true
 }
 
-// listsEmptyText is hasEmptyText that also looks into a dictionary. Arrow's writer leaves the empty text out of the
-// minimum there, so readers would skip its rows.
+// listsEmptyText is like hasEmptyText, but also looks inside a dictionary. For a dictionary, Arrow's writer
+// ignores the empty string when it computes the minimum, so readers would skip those rows.
 func listsEmptyText(col arrow.Array) bool {
 	if d, ok := col.(*array.Dictionary); ok {
 		col = d.Dictionary()

@@ -9,8 +9,8 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/metadata"
 )
 
-// Arrow's writer spends most of its time for a DOUBLE column on the statistics and the dictionary. These loops
-// replace both.
+// For a DOUBLE column, Arrow's writer spends most of its time on the statistics and the dictionary. The functions
+// in this file compute both faster.
 
 // doubleStatistics returns the statistics of a DOUBLE column, or nil if it has a NaN: see hasOrder.
 func doubleStatistics(column *arrow.Chunked) *metadata.EncodedStatistics {
@@ -18,14 +18,14 @@ func doubleStatistics(column *arrow.Chunked) *metadata.EncodedStatistics {
 	for _, chunk := range column.Chunks() {
 		for i, v := range chunk.(*array.Float64).Values() {
 			if within := low <= v && v <= high; !within && chunk.IsValid(i) {
-				low, high = min(low, v), max(high, v) // a NaN stays
+				low, high = min(low, v), max(high, v) // min and max propagate a NaN
 			}
 		}
 	}
 	if math.IsNaN(low) {
 		return nil
 	}
-	if low == 0 { // the format wants bounds that include both zeros
+	if low == 0 { // Parquet requires bounds that include both -0 and +0
 		low = math.Copysign(0, -1)
 	}
 	if high == 0 {

@@ -19,7 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// mixedRows makes records of a column of few values and one of many.
+// mixedRows returns records with two columns: one has few distinct values, and the other has many.
 func mixedRows(rows int) arrow.RecordBatch {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "few", Type: arrow.BinaryTypes.String}, {Name: "many", Type: arrow.BinaryTypes.String},
@@ -33,7 +33,7 @@ func mixedRows(rows int) arrow.RecordBatch {
 	return b.NewRecordBatch()
 }
 
-// asParquet writes batch in slices, as results come.
+// asParquet writes a batch as Parquet. It writes the batch in slices, as a job's results would arrive.
 func asParquet(t testing.TB, to io.Writer, batch arrow.RecordBatch, slice int64, threads int) {
 	t.Helper()
 	e, err := NewEncoder(pb.Format_FORMAT_PARQUET, to, batch.Schema(), EncoderOptions{Threads: threads})
@@ -50,7 +50,7 @@ func asParquet(t testing.TB, to io.Writer, batch arrow.RecordBatch, slice int64,
 	}
 }
 
-// A column with few values has a dictionary, and a column with many has none.
+// A column with few distinct values gets a dictionary, and a column with many doesn't.
 func TestParquetDictionaries(t *testing.T) {
 	var out bytes.Buffer
 	batch := mixedRows(50_000)
@@ -146,7 +146,8 @@ func TestParquetMinimumIncludesTheEmptyText(t *testing.T) {
 	}
 }
 
-// A DOUBLE column keeps its values, and has the statistics that Arrow's writer finds for it in a struct.
+// A DOUBLE column keeps its values. Its statistics equal those that Arrow's writer computes for the same column
+// inside a struct.
 func TestParquetDoubles(t *testing.T) {
 	const rows = 80_000
 	for name, value := range map[string]func(row int) float64{
@@ -204,7 +205,7 @@ func TestParquetFixedLists(t *testing.T) {
 	}
 }
 
-// pageEncodings are the encodings of a column's data pages, one after the other.
+// pageEncodings returns the encodings of a column's data pages, in order.
 func pageEncodings(t *testing.T, reader *file.Reader, column int) []parquet.Encoding {
 	t.Helper()
 	pages, err := reader.RowGroup(0).GetColumnPageReader(column)
@@ -232,7 +233,7 @@ func BenchmarkParquet(b *testing.B) {
 	}
 }
 
-// Row groups that are encoded apart make one file with all rows in order.
+// Row groups that are encoded separately form one file with all rows in order.
 func TestParquetRowGroups(t *testing.T) {
 	batch := mixedRows(3*rowGroupRows + 5)
 	defer batch.Release()

@@ -85,14 +85,14 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 	return nil
 }
 
-// notedNameBytes is how much of a column's name a note has.
+// notedNameBytes is the maximum length of a column's name in a note.
 const notedNameBytes = 256
 
-// corruptionBytes is how much of a compressed file's text is read to find damage.
+// corruptionBytes is how much text is read from a compressed file to check whether the file is damaged.
 const corruptionBytes = 256 << 20
 
-// corruption returns the error of a compressed file that is damaged. Damage first shows as bad
-// records, and only the checksum at the end tells their cause.
+// corruption checks whether a compressed file is damaged, and returns the error if so. Damage first shows up as
+// bad records, and only the checksum at the end of the file reveals the cause.
 func corruption(ctx context.Context, in processor.Input, file string) error {
 	i := slices.IndexFunc(in.Parts, func(p processor.Part) bool { return p.Name == file && p.Compressed })
 	if i < 0 {
@@ -111,10 +111,10 @@ func corruption(ctx context.Context, in processor.Input, file string) error {
 // small files.
 type chunk struct {
 	buffer *[chunkBytes]byte
-	used   int // of the buffer
+	used   int // the bytes of the buffer that are in use
 	blocks []reader.Block
 	files  []*reader.File // one for each block
-	bytes  int64          // of input, for progress
+	bytes  int64          // the input bytes, for progress reports
 	err    error          // ends the input after these blocks
 }
 
@@ -134,7 +134,7 @@ func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader
 					return
 				}
 				counted := int64(len(block.Text))
-				if part.Bytes > 0 { // which is less than the text if that is compressed
+				if part.Bytes > 0 { // count no more than the part's size, which is smaller for compressed text
 					counted = min(counted, left)
 					left -= counted
 				}
@@ -154,8 +154,8 @@ func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader
 	}
 }
 
-// Blocks reads the text of a part as blocks of whole records. It calls buffer for the memory
-// of each. A record that is too long is a failure of class FATAL. Envelope is that of Part.Fetch.
+// Blocks reads the text of a part as blocks of whole records. It calls buffer to get the memory for each block. A
+// record that is too long causes a failure of class FATAL. The argument envelope is passed to Part.Fetch.
 func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, buffer func() []byte, envelope ...string) iter.Seq2[reader.Block, error] {
 	if part.Fetch != nil {
 		return fetchedBlocks(ctx, part, dialect.MaxRecord, envelope, buffer)
@@ -202,7 +202,7 @@ func ScanFailure(err error, file string) error {
 // decoded is a batch, or the error that ends the input.
 type decoded struct {
 	batch *reader.Batch
-	bytes int64 // of input, for progress
+	bytes int64 // the input bytes, for progress reports
 	err   error
 }
 

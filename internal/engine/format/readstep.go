@@ -25,7 +25,8 @@ func NewReadStep(step *workpb.ReadStep) processor.Step {
 		}
 		in.Columns = step.GetColumns()
 		r.Skip = func(bad *processor.BadRecord) error {
-			bad.Reason = "in a program's output: " + bad.Cause.Error() // without the hints, which name the source's flags
+			// Drop the hints, because their flags apply only to the source.
+			bad.Reason = "in a program's output: " + bad.Cause.Error()
 			return a.Skip(bad)
 		}
 		if len(in.Parts) == 0 {
@@ -64,10 +65,10 @@ func writeAll(records processor.Records, out processor.Output) error {
 	return nil
 }
 
-// copyOutput converts what a program wrote for one batch. In CSV, a first record with the names
-// of all columns is a header, and gives their order.
+// copyOutput converts what a program wrote for one batch. If the first CSV record has the names of all columns, it
+// is a header, and determines the order of the columns.
 func (r Request) copyOutput(ctx context.Context, in processor.Input, part processor.Part, out processor.Output) error {
-	text := processor.Part{Offset: -1, Bytes: part.Bytes, Open: part.Open} // it lies in no file
+	text := processor.Part{Offset: -1, Bytes: part.Bytes, Open: part.Open} // a program's output has no file and no offset
 	if in.Format == pb.Format_FORMAT_CSV {
 		output, err := part.Open(ctx)
 		if err != nil {
@@ -91,7 +92,8 @@ func (r Request) copyOutput(ctx context.Context, in processor.Input, part proces
 	return r.Copy(ctx, in, out)
 }
 
-// WithoutHeader returns the start of a program's CSV without its first record, if that names the columns.
+// WithoutHeader removes the first record from the start of a program's CSV output, if that record is a header that
+// names the columns.
 func WithoutHeader(start []byte, columns []string) []byte {
 	_, size, names, _ := firstRecord(bytes.NewReader(start), int64(len(start))) // reading memory can't fail
 	if names != nil && slices.Equal(sortedKeys(names), sortedKeys(columns)) {

@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// programOutputs are what a program wrote for several batches, a byte at a time.
+// programOutputs returns an input with a program's output for several batches. It is read one byte at a time.
 func programOutputs(f pb.Format, texts ...string) processor.Input {
 	in := processor.Input{Format: f, MaxRecordBytes: 1 << 10}
 	for _, text := range texts {

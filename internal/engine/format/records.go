@@ -18,21 +18,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// LineColumns returns the columns of text lines; `*` stands for the first.
+// LineColumns returns the columns of an input that is read as lines. SELECT * gives only the first of them.
 func LineColumns() []*workpb.Column { return lineColumns }
 
 var lineColumns = []*workpb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
 
 var newline = []byte{'\n'}
 
-// Rows is a record batch that knows the places of its rows.
+// Rows is a record batch that knows the file and offset of each row.
 type Rows struct {
 	arrow.RecordBatch
 	File  string
 	First int64 // the first row's number in the file; -1 if that is unknown
 }
 
-// Place returns a row's file, and its offset there: -1 if that is unknown.
+// Place returns a row's file, and the row's offset in that file. The offset is -1 if it is unknown.
 func (r Rows) Place(row int) (file string, offset int64) {
 	if placed, ok := r.RecordBatch.(processor.Placed); ok {
 		return placed.Place(row)
@@ -71,7 +71,7 @@ func PlacedRecords(ctx context.Context, a *processor.Attempt, in processor.Input
 	}
 }
 
-// InputRecords is PlacedRecords, but counts the records too. For an input without any it gives an
+// InputRecords is like PlacedRecords, but also counts the records. For an input without records, it yields an
 // empty batch, which carries the schema.
 func InputRecords(ctx context.Context, a *processor.Attempt, in processor.Input) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
@@ -119,7 +119,7 @@ func NewBadRecord(file string, offset int64, record []byte, reason string) *proc
 	return &processor.BadRecord{File: file, Offset: offset, Record: bytes.Clone(reader.TrimLineEnd(record)), Reason: reason}
 }
 
-// ReportOf converts a bad record for a message, with only the start of its text.
+// ReportOf converts a bad record to its protobuf message. It keeps only the start of the record's text.
 func ReportOf(bad *processor.BadRecord) *pb.BadRecord {
 	return protocol.ClipBadRecord(&pb.BadRecord{
 		File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, protocol.MaxBadRecordBytes), Reason: bad.Reason, Output: bad.Output,
@@ -141,19 +141,19 @@ func JSONLines(batch arrow.RecordBatch) (lines []byte) {
 	return lines
 }
 
-// Excerpt returns the start of a record as valid UTF-8. Most limits its length, in bytes.
+// Excerpt returns the start of a record as valid UTF-8. The argument most is the maximum length in bytes.
 func Excerpt(record []byte, most int) string {
 	record = bytes.TrimRight(record[:min(len(record), most)], "\r\n")
 	text := strings.ToValidUTF8(string(record), "\ufffd")
-	for len(text) > most { // a replacement is longer than what it replaces
+	for len(text) > most { // replacement characters may have made the text longer
 		_, n := utf8.DecodeLastRuneInString(text)
 		text = text[:len(text)-n]
 	}
 	return text
 }
 
-// Where describes a record's place, to follow words such as "a bad record". An empty file and an
-// offset of -1 are unknown.
+// Where describes a record's position. The text is meant to follow words such as "a bad record". Pass an empty
+// file or an offset of -1 if either is unknown.
 func Where(file string, offset int64) string {
 	switch {
 	case file == "":

@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// part is a part of text.
+// part returns a part with the given text.
 func part(name string, offset int64, text string) processor.Part {
 	return processor.Part{Name: name, Given: name, Folders: filepath.Dir(name), Offset: offset, Bytes: int64(len(text)), Open: func(context.Context) (io.ReadCloser, error) {
 		return io.NopCloser(strings.NewReader(text)), nil
@@ -40,7 +40,7 @@ func input(f pb.Format, columns string, parts ...processor.Part) processor.Input
 	return in
 }
 
-// rows are the records of an input as CSV, and its bad records.
+// rows returns the records of an input as CSV, and its bad records.
 func rows(t *testing.T, in processor.Input) (string, []string, error) {
 	t.Helper()
 	var b strings.Builder
@@ -80,7 +80,7 @@ func TestToRecords(t *testing.T) {
 	}
 }
 
-// An input without a record has the columns that one with records would have.
+// An input without records has the same columns as an input with records.
 func TestInputRecordsOfNone(t *testing.T) {
 	for _, in := range []processor.Input{
 		input(pb.Format_FORMAT_LINES, "", part("", 0, "x\n")),

@@ -23,30 +23,31 @@ import (
 
 // Request says which columns of a text are wanted, and how they are read.
 type Request struct {
-	// Columns are the wanted columns, in the wanted types. Beside the input's own there are
-	// filename, offset, the EnvelopeColumns, and the columns that come from folder names.
+	// Columns are the wanted columns, in the wanted types. In addition to the input's own columns, they may
+	// include filename, offset, the EnvelopeColumns, and the columns that come from folder names.
 	Columns []*workpb.Column
-	// Members are the JSON columns that are read whole: a field that their type lacks makes a
-	// record bad, or gets a note in a stream. The empty name stands for the record itself.
+	// Members are the JSON columns that must be read completely. If a value has a field that the column's type
+	// lacks, the record is bad; a stream reports a note instead. The empty name stands for the record itself.
 	Members []string
 	// TimeZone is the zone of times without an offset; UTC if empty.
 	TimeZone string
-	// Fallback is that of reader.Options.
+	// Fallback is passed on as reader.Options.Fallback.
 	Fallback func(typ string, text []byte, quoted bool) ([]byte, bool)
-	// Threads convert text at once; one if 0.
+	// Threads is the number of threads that convert text. Zero means 1.
 	Threads int
-	// Reuse lets later batches overwrite a batch that has not been retained. Rows then have no places.
+	// Reuse lets later batches overwrite the memory of a batch that has not been retained. The rows then don't
+	// know their files and offsets.
 	Reuse bool
 	// Skip gets the bad records. If it is nil, the first one is a failure of class FATAL.
 	Skip Skip
-	// Count gets the records and bytes that were read since its last call. It may be nil.
+	// Count is called with the number of records and bytes that were read since its last call. It may be nil.
 	Count func(records, bytes int64)
-	// Note gets a note on each guess that has changed a value.
-	// It may be nil.
+	// Note is called for each guess that has changed a value. It may be nil.
 	Note func(*pb.Note)
 }
 
-// Decoder returns a decoder for the request, which knows the schema and whether it is exact.
+// Decoder returns a decoder for the request. Callers can ask the decoder for the schema, and whether that schema
+// is exact.
 func (r Request) Decoder(in processor.Input) (*reader.Decoder, error) {
 	options, err := r.options(in)
 	return reader.NewDecoder(options), err
@@ -89,7 +90,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 	return o, nil
 }
 
-// ownColumns returns the columns that the input's text has itself.
+// ownColumns returns the columns that come from the input's text, as opposed to its path or envelope.
 func ownColumns(in processor.Input) []*workpb.Column {
 	if in.Format == pb.Format_FORMAT_LINES {
 		return lineColumns[:1]
@@ -105,7 +106,7 @@ func keyOf(c *workpb.Column) string {
 	return c.GetName()
 }
 
-// Find returns the column of a name, in any case of ASCII's letters; nil if there is none.
+// Find returns the column with the given name, ignoring ASCII case. It returns nil if there is none.
 func Find(columns []*workpb.Column, name string) *workpb.Column {
 	for _, c := range columns {
 		if sqlname.Equal(c.GetName(), name) {
@@ -140,8 +141,9 @@ func folderValue(part processor.Part, column string) (string, bool) {
 	return "", false
 }
 
-// PlaceValue returns a part's value of a column that a folder is named after, such as AT for country
-// in country=AT/x.csv, or else of the column filename. It returns false for NULL.
+// PlaceValue returns the value of a column that comes from a part's path. For example, the column country is AT
+// for country=AT/x.csv. If no folder is named after the column, it returns the value of the column filename. It
+// returns false for NULL.
 func PlaceValue(part processor.Part, column string) (string, bool) {
 	value, found := folderValue(part, column)
 	switch {
@@ -222,7 +224,7 @@ func Reason(bad reader.Bad, f pb.Format) string {
 	case misfits != nil && misfits[0].Column.Guessed:
 		m := misfits[0]
 		wider := cmp.Or(m.Wider, "VARCHAR")
-		if m.Type != m.Column.Type && m.Wider == "" { // the value is a part of a nested one
+		if m.Type != m.Column.Type && m.Wider == "" { // the value is inside a nested value
 			wider = "JSON"
 		} else if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "VARCHAR" {
 			wider = "DOUBLE"
@@ -241,7 +243,7 @@ func Reason(bad reader.Bad, f pb.Format) string {
 	case count.Has == 1 && reader.RareDelimiterIn(bad.Record) != "":
 		delimiter := strings.Trim(strconv.Quote(reader.RareDelimiterIn(bad.Record)), `"`)
 		hint = "the delimiter may be another, as in " + note.Flag("", "csv-delimiter", delimiter) + "; --csv-null-padding reads missing fields as NULL"
-	case count == reader.FieldCount{Has: 1, Wanted: 2} && bad.Offset == 0: // it may be the header of one column
+	case count == reader.FieldCount{Has: 1, Wanted: 2} && bad.Offset == 0: // the record may be the header of a single column
 		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"

@@ -19,7 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// The notes about a column that changes in a file. Each follows the column's name: see note.ChangedOnWrite.
+// These notes describe how a column changes when it is written to a file. Each text follows the column's name; see
+// note.ChangedOnWrite.
 const (
 	noteText     = "is written as text, because the format lacks its type"
 	noteOurText  = "is text for other readers, because the format lacks its type"
@@ -173,7 +174,7 @@ func (e storingEncoder) Write(batch arrow.RecordBatch) (err error) {
 	return e.Encoder.Write(stored)
 }
 
-// intervalAdvice says what to write instead of a column with intervals that Parquet can't hold.
+// intervalAdvice suggests a replacement for a column whose intervals Parquet can't hold.
 func intervalAdvice(f arrow.Field) string {
 	name := `"` + strings.ReplaceAll(f.Name, `"`, `""`) + `"`
 	choices := fmt.Sprintf("CAST(%s AS VARCHAR) AS %[1]s for its text", name)
@@ -253,7 +254,7 @@ func hasBreaks(col arrow.Array) bool {
 	})
 }
 
-// notingEncoder notes the columns with values that a text format changes.
+// notingEncoder reports a note for each column with values that a text format would change.
 type notingEncoder struct {
 	Encoder
 	options EncoderOptions
@@ -275,8 +276,9 @@ var unitNames = map[arrow.TimeUnit]string{
 	arrow.Second: "seconds", arrow.Millisecond: "milliseconds", arrow.Microsecond: "microseconds", arrow.Nanosecond: "nanoseconds",
 }
 
-// LostOnReading says what a query loses when it reads a field of a file, as words that follow the column's
-// name. It returns "" if nothing is lost. The field may also be one that a Parquet file's writer has recorded.
+// LostOnReading describes what a query loses when it reads a field of a file. The text is meant to follow the
+// column's name, and is "" if nothing is lost. The field may also be the Arrow field that a Parquet file's writer
+// has recorded.
 func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 	AnyField(f, func(f arrow.Field) bool {
 		unit, _ := f.Type.(arrow.TemporalWithUnit)
@@ -299,7 +301,7 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 	return lost
 }
 
-// InMicroseconds describes the loss of nanoseconds, as LostOnReading does.
+// InMicroseconds is the text that LostOnReading returns for the loss of nanoseconds.
 const InMicroseconds = "is stored in nanoseconds, and read in microseconds"
 
 // LosesNanoseconds reports whether a field has nanoseconds, and DuckDB's type for it has none.

@@ -16,9 +16,9 @@ import (
 
 // TableOptions says how a table is drawn.
 type TableOptions struct {
-	// Width is the terminal's, in cells; 0 for no limit.
+	// Width is the terminal's width in cells. Zero means no limit.
 	Width int
-	// MaxRows is how many rows are shown, from the start and the end; 40 if 0.
+	// MaxRows is the total number of rows shown, taken from the start and the end. Zero means 40.
 	MaxRows int
 }
 
@@ -26,7 +26,7 @@ const (
 	defaultMaxRows = 40
 	// longestCell is how much of a value is kept, in bytes.
 	longestCell = 1 << 10
-	// narrowest is the width to which columns are cut before some are left out.
+	// narrowest is the minimum width of a truncated column. If the table still doesn't fit, columns are left out.
 	narrowest = 8
 )
 
@@ -38,8 +38,8 @@ type table struct {
 	first, last [][]string
 	rows        int
 
-	drawn          layout // of the latest rows that were drawn; nil before the first
-	shown, omitted int    // rows, up to then
+	drawn          layout // the layout of the rows drawn last; nil before the first
+	shown, omitted int    // the number of rows shown and omitted so far
 }
 
 // NewTable makes an encoder that draws a table when it is closed. To fit the terminal it cuts long
@@ -75,7 +75,7 @@ func tableCells(columns []column, i int) []string {
 	return cells
 }
 
-// printable escapes control characters, which a terminal would obey.
+// printable escapes control characters, so that a terminal doesn't interpret them.
 func printable(v []byte) string {
 	if len(v) > longestCell {
 		return printable(v[:longestCell]) + "…"
@@ -98,7 +98,8 @@ func printable(v []byte) string {
 	return b.String()
 }
 
-// flush draws the rows so far. A table that must leave out rows from its start waits for Close instead.
+// flush draws the rows so far. If there are already too many rows before the first drawing, it leaves the drawing
+// to Close.
 func (t *table) flush() error {
 	if len(t.first) == 0 || t.drawn == nil && t.rows > t.MaxRows {
 		return nil
@@ -107,7 +108,7 @@ func (t *table) flush() error {
 	return err
 }
 
-// draw returns the lines for the rows since its last call. The first call adds the header.
+// draw returns the lines for the rows that were added since its last call. The first call also returns the header.
 func (t *table) draw() (lines []string) {
 	var names []string
 	for _, f := range t.fields {
@@ -212,7 +213,7 @@ func (l layout) rule(left, between, right string) string {
 	return l.line(left, between, right, func(c shownColumn) string { return strings.Repeat("─", c.width+2) })
 }
 
-// row draws the names, or values. Numbers are aligned to the right.
+// row draws one line of column names or of values. Numbers are aligned to the right.
 func (l layout) row(cells []string, values bool) string {
 	return l.line("│ ", " │ ", " │", func(c shownColumn) string {
 		if c.index < 0 {

@@ -12,7 +12,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// people is rows of a name and a number; name 2 is null.
+// people returns rows with a name and a number. The name in row 2 is null.
 func people(from, to int) arrow.RecordBatch {
 	b := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*workpb.Column{{Name: "name", Type: "VARCHAR"}, {Name: "n", Type: "BIGINT"}}))
 	for i := from; i < to; i++ {

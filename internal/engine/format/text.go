@@ -21,16 +21,16 @@ func NewEncodeStep(step *workpb.EncodeStep) processor.Step {
 			return Encode(ctx, a, in, step.GetFormat(), OptionsOf(step, a.Note), out)
 		}
 		unfinished, err := copyText(ctx, a, in, step.GetFormat(), false, out)
-		if unfinished && err == nil { // the lines of another batch may follow
+		if unfinished && err == nil { // end the last line, because another batch's lines may follow
 			_, err = out.Write(newline)
 		}
 		return err
 	})
 }
 
-// Encode writes a whole input in a format, and counts it as read. Text in the wanted format passes
-// as it is, with a line end between parts, and so does any text if lines are wanted. With o.Header,
-// CSV begins with the names of the columns, if they are known.
+// Encode writes a whole input in a format, and counts the input as read. Text that is already in the wanted format
+// is copied unchanged, with a line end between parts. If lines are wanted, any text is copied in that way. With
+// o.Header, CSV begins with the column names, if they are known.
 func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, o EncoderOptions, to io.Writer) error {
 	if passesAsText(in, want) {
 		_, err := copyText(ctx, a, in, want, o.Header, to)
@@ -56,7 +56,7 @@ func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want 
 	return encoder.Close()
 }
 
-// sameColumns reports whether records of two schemas fit into one file. Text has no types.
+// sameColumns reports whether records of two schemas fit into one file. For a text format, the types don't matter.
 func sameColumns(a, b *arrow.Schema, file pb.Format) bool {
 	return a == b || slices.EqualFunc(a.Fields(), b.Fields(), func(x, y arrow.Field) bool {
 		return x.Name == y.Name && (formats.Of(file).Text || arrow.TypeEqual(x.Type, y.Type))
@@ -99,8 +99,8 @@ func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, wan
 	return j.unfinished, j.flush(true)
 }
 
-// headerOf returns the names of the fields in CSV text. All parts have the same: the planner rewrites files that
-// differ, and a stream passes them separately.
+// headerOf returns the names of the fields in CSV text. All parts have the same fields: if files differ, the
+// planner rewrites them, and a stream passes them separately.
 func headerOf(in processor.Input) []string {
 	if len(in.Parts) > 0 && in.Parts[0].Fields != nil {
 		return in.Parts[0].Fields
@@ -118,7 +118,7 @@ type joiner struct {
 	unfinished bool   // the last line so far has no end
 }
 
-// add appends a part. If that has any text, an unfinished line is ended first.
+// add appends a part. If the part is not empty, add first ends any unfinished line.
 func (j *joiner) add(ctx context.Context, part processor.Part) error {
 	from, err := part.Open(ctx)
 	if err != nil {
@@ -168,7 +168,7 @@ func Open(ctx context.Context, part processor.Part) (text io.ReadCloser, start i
 	return text, part.Offset, nil
 }
 
-// Text is the opened text of a part, with its offset for Open.
+// Text is the opened text of a part. Start is the offset that Open returns.
 type Text struct {
 	io.Reader
 	io.Closer

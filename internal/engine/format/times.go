@@ -42,7 +42,7 @@ func times(col arrow.Array) appender {
 	return nil
 }
 
-// orInfinity adds DuckDB's two infinite values to an appender.
+// orInfinity wraps an appender so that it also handles DuckDB's infinity and -infinity.
 func orInfinity[T arrow.Date32 | arrow.Timestamp](values []T, infinity T, finite appender) appender {
 	return func(b []byte, i int) []byte {
 		switch values[i] {
@@ -116,7 +116,7 @@ func appendTwo(b []byte, separator byte, n int64) []byte {
 	return append(b, separator, byte('0'+n/10), byte('0'+n%10))
 }
 
-// appendPadded appends a number that isn't negative, with zeros in front to reach a length.
+// appendPadded appends a non-negative number, padded with leading zeros to the given number of digits.
 func appendPadded(b []byte, n int64, digits int) []byte {
 	for rest := n / 10; digits > 1; digits, rest = digits-1, rest/10 {
 		if rest == 0 {

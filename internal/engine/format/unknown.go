@@ -14,12 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// A stream can't start again with other columns, as a job that ends does. So it names the --types that would.
+// Unlike a finite job, a stream can't restart with different columns. So the notes in this file tell the user
+// which --types to pass.
 
 // MaxAdvisedBytes limits the value of --types in a note, so that the note is never clipped.
 const MaxAdvisedBytes = 600
 
-// AdvisedType returns a type for a note. JSON takes the place of one that is too long, and holds the same values.
+// AdvisedType returns the type to suggest in a note. If the type's text is too long, it suggests JSON, which can
+// hold the same values.
 func AdvisedType(typ string) string {
 	if len(typ) > MaxAdvisedBytes {
 		return "JSON"
@@ -36,7 +38,7 @@ func (r Request) noteIgnored(fields ...reader.Ignored) {
 	}
 }
 
-// noteNewHeaders does the same for the columns that only a stream's later CSV files have.
+// noteNewHeaders reports the columns that appear only in a stream's later CSV files.
 func (r Request) noteNewHeaders(in processor.Input) {
 	if !in.Follows || !slices.Contains(r.Members, "") {
 		return
@@ -51,7 +53,7 @@ func (r Request) noteNewHeaders(in processor.Input) {
 	}
 }
 
-// reasonIn is Reason, but in a stream it also has advice for a value that doesn't fit a declared type.
+// reasonIn is like Reason. For a stream, it adds advice if a value doesn't fit a declared type.
 func reasonIn(in processor.Input, bad reader.Bad) string {
 	reason := Reason(bad, in.Format)
 	misfits, _ := errors.AsType[reader.Misfits](bad.Err)

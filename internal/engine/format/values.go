@@ -25,7 +25,8 @@ const (
 	rawJSON              // for strings that are JSON already
 )
 
-// fieldText makes the appender of a field's values. Unlike text, it knows the types that Arrow lacks.
+// fieldText returns the appender for a field's values. Unlike the function text, it also handles the marked types
+// that Arrow lacks.
 func fieldText(col arrow.Array, f arrow.Field, s style) appender {
 	if c, ok := col.(*array.Struct); ok && s == asJSON {
 		former, _ := f.Metadata.GetValue(PythonKey)
@@ -45,7 +46,7 @@ func fieldText(col arrow.Array, f arrow.Field, s style) appender {
 	return func(b []byte, i int) []byte { return appendGeometry(b, wkb.Value(i)) }
 }
 
-// Texts returns a function that appends a row that isn't NULL, as DuckDB casts it to text.
+// Texts returns a function that appends the value of a non-NULL row, formatted as DuckDB casts it to text.
 func Texts(col arrow.Array) func(b []byte, row int) []byte { return text(col, plain) }
 
 // text makes the appender of a column.
@@ -104,7 +105,7 @@ func numbers(col arrow.Array, s style) appender {
 	return nil
 }
 
-// decimals avoids big numbers for values that fit an int64.
+// decimals returns the appender for decimals. It avoids big-number arithmetic for values that fit in an int64.
 func decimals(c *array.Decimal128) appender {
 	scale := c.DataType().(arrow.DecimalType).GetScale()
 	return func(b []byte, i int) []byte {

@@ -11,8 +11,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A variant is a way to store a type of SQL, such as a text as a category. Polars needs the same variant in all files
-// of a folder. So in the columns of workpb.ExistingFiles, a type may end in the name of a variant.
+// A variant is one of several ways to store a SQL type. For example, text can be stored as a category. Polars
+// needs the same variant in all files of a folder. So in the columns of workpb.ExistingFiles, a type may end with
+// the name of a variant.
 
 const (
 	asCategory = " as a category"
@@ -20,11 +21,11 @@ const (
 	OtherVariant = "other"
 )
 
-// inUnit names a variant of timestamps with a zone.
+// inUnit returns the variant name for timestamps that have a time zone and the given unit.
 func inUnit(unit arrow.TimeUnit) string { return " in " + unitNames[unit] }
 
-// VariantOf returns the variant of a file's column, from its stored field and the one that its writer has recorded.
-// It returns "" if Millrace would store the column alike.
+// VariantOf returns the variant of a file's column, given the stored field and the Arrow field that the writer has
+// recorded. It returns "" if Millrace would store the column in the same way.
 func VariantOf(stored, recorded arrow.Field, file pb.Format) string {
 	isEnum := slices.ContainsFunc(recorded.Metadata.Keys(), func(key string) bool { return strings.HasPrefix(key, "_PL_ENUM") })
 	switch {

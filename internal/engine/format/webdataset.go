@@ -13,10 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// SampleKey is the column with the stem that the files of a WebDataset sample share.
+// SampleKey is the column that holds a WebDataset sample's key: the base name that the sample's files share.
 const SampleKey = "__key__"
 
-// IsShardMetadata reports whether readers of a shard skip a member, because of the first part of its name.
+// IsShardMetadata reports whether a shard's member is metadata, which readers skip. The first part of the member's
+// name decides that.
 func IsShardMetadata(name string) bool {
 	top, _, _ := strings.Cut(name, "/")
 	return top == "__MACOSX" || strings.HasPrefix(top, "__") && strings.HasSuffix(top, "__")
@@ -25,7 +26,7 @@ func IsShardMetadata(name string) bool {
 // shardEncoder writes a WebDataset shard. Each value that is not NULL becomes the member KEY.COLUMN.
 type shardEncoder struct {
 	to   *tar.Writer
-	seen map[string]bool // the first keys
+	seen map[string]bool // the keys of the first samples, to detect duplicates
 	text []byte
 }
 

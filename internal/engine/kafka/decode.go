@@ -33,7 +33,7 @@ const (
 	maxIndexes = 32
 	// maxKnown is how many schemas a Decoder remembers.
 	maxKnown = 1000
-	// replicaLag is how long a registry may still lack the schema of a new message.
+	// replicaLag is how long it may take until a registry knows the schema of a new message.
 	replicaLag = 5 * time.Second
 	// The subjects of a topic have these suffixes.
 	valueSubject, keySubject = "-value", "-key"
@@ -54,19 +54,19 @@ func (f fault) Error() string { return string(f) }
 
 func faultf(format string, args ...any) error { return fault(fmt.Sprintf(format, args...)) }
 
-// Decoder converts messages that have a registry's prefix to JSON. A nil *Decoder takes messages as they are. One
-// goroutine may use it at a time.
+// Decoder converts messages with a schema registry's prefix to JSON. A nil *Decoder leaves messages unchanged. A
+// Decoder is not safe for concurrent use.
 type Decoder struct {
 	*Registry
-	// Note gets a note on each schema that lacks a field for which the latest one has a default or an earlier name.
-	// It may be nil.
+	// Note is called if a message's schema lacks a field, and the topic's latest schema has a default or a former
+	// name for that field. It may be nil.
 	Note func(*pb.Note)
 
 	maxBytes int
 	scratch  []byte
 
 	known   map[int]*registered     // by ID
-	missing map[int]time.Time       // when the registry last lacked each ID
+	missing map[int]time.Time       // when the registry last reported each ID as unknown
 	checked map[*schema.Schema]bool // see Note
 	keyed   map[string]bool         // whether the registry has a subject for each topic's keys
 }
@@ -74,11 +74,12 @@ type Decoder struct {
 // registered is a parsed schema.
 type registered struct {
 	schema   *schema.Schema    // nil for Protobuf
-	file     *schema.ProtoFile // nil for the others
+	file     *schema.ProtoFile // nil unless the schema is Protobuf
 	messages map[string]*schema.Schema
 }
 
-// NewDecoder returns the decoder of a job's topics; nil if they have no registry. MaxBytes limits a record's text.
+// NewDecoder returns the decoder for a job's topics, or nil if they have no registry. The argument maxBytes limits
+// a record's text.
 func NewDecoder(rules *network.Rules, of *pb.Kafka, maxBytes int64) (*Decoder, error) {
 	if of.GetRegistry() == "" {
 		return nil, nil
@@ -100,17 +101,19 @@ func (d *Decoder) Close() {
 	}
 }
 
-// Decoded is a message as a record.
+// Decoded is a message that was converted to a record.
 type Decoded struct {
-	// Text is valid until the next message is decoded. With a Fault, it is the message's value.
+	// Text is the record. It is valid until the next message is decoded. If Fault is set, Text is the message's
+	// raw value.
 	Text []byte
 	// Fault says why the message is a bad record; usually empty.
 	Fault string
-	// Schema is the value's, if it has one.
+	// Schema is the schema of the message's value, if it has one.
 	Schema *schema.Schema
 }
 
-// Decode is Value with a registry. If the envelope has the key, it replaces the message's key by its text.
+// Decode is like Value, but decodes the message with its schema from the registry. If the envelope includes the
+// key column, Decode also replaces m.Key with the key's text.
 func (d *Decoder) Decode(ctx context.Context, m *kgo.Record, as reader.Format, envelope []string) (got Decoded, isRecord bool, err error) {
 	if d == nil || len(m.Value) == 0 || m.Attrs.IsControl() {
 		got.Text, isRecord = Value(m, as, envelope)
@@ -151,8 +154,8 @@ func (d *Decoder) value(ctx context.Context, m *kgo.Record) (text []byte, _ *sch
 	return nil, nil, err
 }
 
-// noteUnresolved compares a message's schema with its topic's latest one. It ignores errors, because the message can
-// be read without that.
+// noteUnresolved compares a message's schema with the topic's latest schema; see Decoder.Note. It ignores errors,
+// because the message can be read without the comparison.
 func (d *Decoder) noteUnresolved(ctx context.Context, m *kgo.Record, s *schema.Schema) {
 	const most = 500 // bytes
 	latest, _ := d.latestSchemas(ctx, m.Topic, []string{s.Name})
@@ -164,8 +167,9 @@ func (d *Decoder) noteUnresolved(ctx context.Context, m *kgo.Record, s *schema.S
 	}
 }
 
-// key returns the text of a message's key: a string as it is, and any other value as JSON. Plain numbers look like a
-// prefix, so it decodes keys only if the registry has a subject for them. Other keys stay as they are.
+// key returns the text of a message's key: a string as it is, and any other value as JSON. It decodes keys only if
+// the registry has a subject for them, because a plain number can look like a schema prefix. Other keys are
+// returned unchanged.
 func (d *Decoder) key(ctx context.Context, m *kgo.Record) ([]byte, error) {
 	if len(m.Key) < prefixBytes || m.Key[0] != 0 {
 		return m.Key, nil
@@ -208,10 +212,11 @@ func (d *Decoder) latest(ctx context.Context, subject string) (id int, has bool,
 	return s.ID, err == nil, err
 }
 
-// Schemas returns the schemas that give a topic's columns: the latest one of its subject, and then those of some of
-// its messages, the last first. Bad says why one of those messages has no schema.
+// Schemas returns the schemas that determine a topic's columns. The latest schema of the topic's subject comes
+// first, followed by the schemas of the sample messages, newest first. If a sample message has no schema, the
+// result bad says why.
 func (d *Decoder) Schemas(ctx context.Context, topic string, sample []*kgo.Record) (schemas []*schema.Schema, bad, err error) {
-	var names []string // of the sample's Protobuf types
+	var names []string // the names of the Protobuf types in the sample
 	for _, m := range slices.Backward(sample) {
 		s, _, err := d.schemaOf(ctx, m.Value, m.Timestamp)
 		if _, isFault := err.(fault); isFault {
@@ -226,8 +231,8 @@ func (d *Decoder) Schemas(ctx context.Context, topic string, sample []*kgo.Recor
 	return append(latest, schemas...), bad, err
 }
 
-// latestSchemas returns the last schema of a topic's values, if any. For Protobuf it returns those of the named types
-// that the schema has, or without names its main type.
+// latestSchemas returns the latest schema of a topic's values, if any. For Protobuf, it returns a schema for each
+// of the named message types that exists. Without names, it returns the schema of the main type.
 func (d *Decoder) latestSchemas(ctx context.Context, topic string, names []string) (schemas []*schema.Schema, _ error) {
 	id, has, err := d.latest(ctx, topic+valueSubject)
 	if !has {
@@ -253,7 +258,7 @@ func (d *Decoder) latestSchemas(ctx context.Context, topic string, names []strin
 
 // schemaOf returns the schema of a value or a key, and the bytes after its prefix.
 func (d *Decoder) schemaOf(ctx context.Context, message []byte, written time.Time) (*schema.Schema, []byte, error) {
-	// A registry takes a negative ID for a wrong URL, and its answer would look like an outage.
+	// Reject negative IDs here. A registry treats one as a wrong URL, and its answer would look like an outage.
 	if len(message) < prefixBytes || message[0] != 0 || idOf(message) > math.MaxInt32 {
 		return nil, nil, fault("the message doesn't begin with a schema's ID: to read plain messages, leave out the registry")
 	}
@@ -281,7 +286,8 @@ func (d *Decoder) schemaOf(ctx context.Context, message []byte, written time.Tim
 	return r.messages[name], data, nil
 }
 
-// lookUp returns a schema that was in use at some time.
+// lookUp returns the schema with an ID. The argument used is when the schema was used. If that was recently,
+// lookUp waits up to replicaLag for the registry to learn the schema.
 func (d *Decoder) lookUp(ctx context.Context, id int, used time.Time) (*registered, error) {
 	if r := d.known[id]; r != nil {
 		return r, nil
@@ -330,7 +336,8 @@ func (d *Decoder) parse(ctx context.Context, id int, s sr.Schema) (*registered, 
 	return r, nil
 }
 
-// unusable fails the job at a schema that can't be read. It is no fault of a message, because all its messages would be lost.
+// unusable returns the fatal error for a schema that can't be read. The messages are not treated as bad records,
+// because then all messages with this schema would be lost.
 func (d *Decoder) unusable(id int, err error) error {
 	return processor.Fatal("the schema %d of the registry at %s can't be read: %.500v", id, d.address, err)
 }

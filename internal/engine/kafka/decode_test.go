@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// hello is a string with the schema 1.
+// hello is a message with the string "hello", encoded with schema ID 1.
 const hello = "\x00\x00\x00\x00\x01\x0ahello"
 
 func newRegistry() *srfake.Registry {
@@ -29,7 +29,7 @@ func newRegistry() *srfake.Registry {
 	return registry
 }
 
-// decodeAt decodes a message, and says what has come of it.
+// decodeAt decodes a message, and describes the result or the error.
 func decodeAt(t *testing.T, rules *network.Rules, url string, m *kgo.Record) string {
 	var got Decoded
 	d, err := NewDecoder(rules, &pb.Kafka{Registry: url}, 1000)
@@ -48,7 +48,7 @@ func decodeAt(t *testing.T, rules *network.Rules, url string, m *kgo.Record) str
 	return fmt.Sprintf("%q %s %v", m.Key, got.Text, err)
 }
 
-// Only the registry's own word makes a record bad.
+// A record counts as bad only if the registry itself says that its schema doesn't exist.
 func TestAnswersOfARegistry(t *testing.T) {
 	elsewhere := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("a redirect was followed") }))
 	defer elsewhere.Close()

@@ -19,11 +19,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The size of one fetch doubles between these limits, because many batches need only a few messages.
-// Compressed messages can take far more memory.
+// The size of a fetch starts at the first limit and doubles up to the second. It starts small because many batches
+// need only a few messages. Compressed messages can take far more memory than this.
 const firstFetchBytes, mostFetchBytes = 32 << 10, 512 << 10
 
-// errNoProgress is an answer without the wanted offsets.
+// errNoProgress means that a broker's response had none of the wanted offsets.
 var errNoProgress = errors.New("the broker sends no messages")
 
 // Open returns a client for Read. It needs no probe, because Read reports all errors.
@@ -31,11 +31,11 @@ func Open(rules *network.Rules, to *pb.Kafka) (*kgo.Client, error) {
 	return cluster{rules, to}.client()
 }
 
-// Read returns the committed messages at the offsets [from, to) of a partition. After an error of the type
-// *Gap, the caller may continue.
+// Read returns the committed messages at the offsets [from, to) of a partition. After an error of the type *Gap,
+// the caller may continue.
 //
-// It sends its own requests. A consumer would wait forever for a last offset that has no message, and
-// would read any topic of that name.
+// Read sends its own fetch requests instead of using a consumer. A consumer would wait forever if the last offset
+// has no message, and wouldn't notice if the topic was recreated under the same name.
 func Read(ctx context.Context, client *kgo.Client, p *workpb.Partition, from, to int64) iter.Seq2[[]*kgo.Record, error] {
 	return func(yield func([]*kgo.Record, error) bool) {
 		f := &fetcher{client: client, of: p, at: from, end: to, bytes: firstFetchBytes, decompressor: kgo.DefaultDecompressor()}
@@ -58,14 +58,14 @@ type fetcher struct {
 	client       *kgo.Client
 	of           *workpb.Partition
 	at, end      int64
-	bytes        int32 // of the next fetch
+	bytes        int32 // the size of the next fetch
 	decompressor kgo.Decompressor
 
 	leader *kgo.Broker // nil until findLeader has succeeded
 	id     [16]byte
 }
 
-// next is fetch with retries, which outlast the election of a leader.
+// next calls fetch with retries. It retries long enough to survive a leader election.
 func (f *fetcher) next(ctx context.Context) ([]*kgo.Record, error) {
 	for late := time.Now().Add(patience); ; f.leader = nil {
 		messages, err := f.fetch(ctx)
@@ -81,7 +81,7 @@ func (f *fetcher) next(ctx context.Context) ([]*kgo.Record, error) {
 	}
 }
 
-// findLeader also checks that the topic is the planned one.
+// findLeader finds the partition's leader. It also checks that the topic is still the one in the plan.
 func (f *fetcher) findLeader(ctx context.Context) error {
 	topics, err := describe(ctx, f.client, f.of.Topic)
 	if err != nil {

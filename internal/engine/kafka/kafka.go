@@ -1,5 +1,5 @@
-// Package kafka connects to the Kafka brokers that a job names, if the worker allows them. It decides
-// where a job or a stream continues in a partition, and which text a message has, also behind a schema registry.
+// Package kafka connects to the Kafka brokers that a job names, if the worker allows them. It decides where a job
+// or a stream continues in a partition, and how a message is converted to text, with or without a schema registry.
 package kafka
 
 import (
@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// patience is how long brokers have to answer.
+// patience is the timeout for a broker's response.
 const patience = 10 * time.Second
 
 // Dial opens a connection without TLS. Simulations replace it.
@@ -59,8 +59,8 @@ func (c cluster) client(more ...kgo.Opt) (*kgo.Client, error) {
 	return client, nil
 }
 
-// probe reports the errors that a client would retry silently for ever: no broker answers, the login is wrong,
-// or an advertised broker is not allowed.
+// probe reports the errors that a client would silently retry forever: no broker answers, the login is wrong, or
+// an advertised broker is not allowed.
 func (c cluster) probe(ctx context.Context) error {
 	client, err := c.client()
 	if err != nil {
@@ -102,7 +102,8 @@ func withPort(broker string) string {
 	return broker
 }
 
-// access returns what belongs to a broker, if the job may connect and log in there.
+// access returns a broker's credentials and TLS files. It fails unless the job may connect to the broker and log
+// in.
 func (c cluster) access(address string) (network.Access, error) {
 	access, err := c.rules.Access(network.Kafka, address)
 	switch {
@@ -115,7 +116,8 @@ func (c cluster) access(address string) (network.Access, error) {
 	return access, err
 }
 
-// usesTLS follows the job. If the job doesn't say, no login leaves this machine without TLS.
+// usesTLS reports whether to connect with TLS. The job's setting decides, if it has one. Otherwise TLS is used if
+// the address has certificates, or if a login would leave this machine.
 func (c cluster) usesTLS(access network.Access) bool {
 	if c.spec.Tls != nil {
 		return c.spec.GetTls()

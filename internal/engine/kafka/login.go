@@ -68,8 +68,9 @@ func isFailure(err error) bool {
 	return is
 }
 
-// explainLogin turns the error of a first request into a failure with its remedy, if a setting is at fault. A broker
-// that hangs up may only be restarting, so it needs an answer that proves the fault. Other errors stay retryable.
+// explainLogin turns the error of a first request into a failure with advice, if a setting is at fault. A broker
+// that hangs up may just be restarting, so explainLogin blames a setting only if a response from the broker proves
+// it wrong. Other errors stay retryable.
 func (c cluster) explainLogin(ctx context.Context, access network.Access, err error) error {
 	address, withTLS := access.Address(), c.usesTLS(access)
 	switch err = access.Explain(err); {
@@ -116,7 +117,8 @@ func isUnreachable(err error) bool {
 	return is && of.Op == "dial"
 }
 
-// mechanismsOf asks a broker for its SASL mechanisms, without sending a secret. A port without logins has none.
+// mechanismsOf asks a broker for its SASL mechanisms, without sending a secret. The list is empty if the port
+// requires no login.
 func mechanismsOf(ctx context.Context, access network.Access, withTLS bool) ([]string, error) {
 	client, err := kgo.NewClient(kgo.SeedBrokers(access.Address()), kgo.ClientID("millrace"),
 		kgo.Dialer(func(ctx context.Context, _, _ string) (net.Conn, error) { return dial(ctx, access, withTLS) }))
@@ -132,8 +134,8 @@ func mechanismsOf(ctx context.Context, access network.Access, withTLS bool) ([]s
 	return answer.SupportedMechanisms, nil
 }
 
-// Denied turns a broker's refusal into a failure that names the missing right, such as Read on the topic orders. It
-// returns other errors unchanged.
+// Denied turns a broker's authorization error into a failure that names the missing permission, such as "Read on
+// the topic orders". It returns other errors unchanged.
 func Denied(err error, right string) error {
 	if errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.TransactionalIDAuthorizationFailed) {
 		return processor.Fatal("Kafka denies access: the user needs the right %s; ask its administrator", right)

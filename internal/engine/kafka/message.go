@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Value returns the text of a message's record. Transaction markers are no records, and neither are empty messages of
-// CSV or JSON. A tombstone is an empty record if the envelope has the column that tells it from others.
+// Value returns the text of a message's record. Transaction markers are not records, and neither are empty CSV or
+// JSON messages. A tombstone becomes an empty record if the envelope includes the tombstone column.
 func Value(m *kgo.Record, as reader.Format, envelope []string) (text []byte, isRecord bool) {
 	switch {
 	case m.Attrs.IsControl(), m.Value == nil && !slices.Contains(envelope, format.KafkaTombstone):
@@ -70,7 +70,7 @@ func appendName(to []byte, name string) []byte {
 	return append(appendString(to, []byte(name)), ':')
 }
 
-// appendTime appends null for a message without a time, or with one in a wrong unit.
+// appendTime appends a message's time. It appends null if the time is missing or in a wrong unit.
 func appendTime(to []byte, at time.Time) []byte {
 	if year := at.Year(); year < 1970 || year > 9999 {
 		return append(to, "null"...)

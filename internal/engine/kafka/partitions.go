@@ -27,7 +27,7 @@ import (
 // noID is the ID of all topics before Kafka 2.8.
 const noID = "00000000000000000000000000000000"
 
-// ID returns a topic's ID as Partition.topic_id has it.
+// ID formats a topic's ID for Partition.topic_id.
 func ID(id [16]byte) string { return hex.EncodeToString(id[:]) }
 
 // Name returns a partition's name for users, such as clicks/0.
@@ -43,7 +43,8 @@ func ParseKey(key string) (topic string, number int32, id string) {
 	return topic, int32(n), path.Base(rest)
 }
 
-// List returns the partitions that a job reads, in order. Each ends before its first open transaction.
+// List returns the partitions that a job reads, in order. Each partition's range ends before its first open
+// transaction.
 func List(ctx context.Context, client *kgo.Client, of *pb.Kafka) (list []*workpb.Partition, err error) {
 	defer func() {
 		if err != nil {
@@ -61,7 +62,7 @@ func List(ctx context.Context, client *kgo.Client, of *pb.Kafka) (list []*workpb
 	if err = cmp.Or(err, startsErr, endsErr, Choose(of, starts), Choose(of, ends)); err != nil {
 		return nil, err
 	}
-	if !maps.Equal(ids, idsAfter) { // the offsets may be those of either topic
+	if !maps.Equal(ids, idsAfter) { // a topic was recreated, so the offsets may be from the old or the new one
 		return nil, errors.New("a topic was made again meanwhile")
 	}
 	starts.Each(func(o kadm.ListedOffset) {
@@ -77,12 +78,13 @@ func List(ctx context.Context, client *kgo.Client, of *pb.Kafka) (list []*workpb
 	return list, nil
 }
 
-// Choose drops the partitions that a job doesn't read, and returns the first error of the others.
+// Choose drops the partitions that a job doesn't read, and returns the first error among the remaining partitions.
 func Choose(of *pb.Kafka, offsets kadm.ListedOffsets) error {
 	if wanted := of.GetPartitions(); len(wanted) > 0 {
 		for _, partitions := range offsets {
 			maps.DeleteFunc(partitions, func(number int32, _ kadm.ListedOffset) bool {
-				return number >= 0 && !slices.Contains(wanted, uint32(number)) // -1 has the topic's error
+				// Keep partition -1, which carries the topic's error.
+				return number >= 0 && !slices.Contains(wanted, uint32(number))
 			})
 		}
 	}
@@ -104,7 +106,7 @@ func topicIDs(ctx context.Context, client *kgo.Client, of *pb.Kafka) (map[string
 	return ids, err
 }
 
-// describe asks a broker about topics. Package kadm would answer from a cache, with the ID of a deleted topic.
+// describe asks a broker about topics. It avoids package kadm, whose cache could return the ID of a deleted topic.
 func describe(ctx context.Context, client *kgo.Client, names ...string) (map[string]kmsg.MetadataResponseTopic, error) {
 	request := kmsg.NewPtrMetadataRequest()
 	for _, name := range names {
@@ -141,7 +143,8 @@ func Since(ctx context.Context, client *kgo.Client, of *pb.Kafka, list []*workpb
 	return offsets, nil
 }
 
-// Knows reports whether there are offsets of a partition's topic, and of any topic with that name.
+// Knows reports whether o has offsets for a partition's topic. The first result requires the same name and ID, and
+// the second only the same name.
 func (o Offsets) Knows(p *workpb.Partition) (topic, name bool) {
 	for key := range o {
 		if known, _, id := ParseKey(key); known == p.Topic {
@@ -153,8 +156,8 @@ func (o Offsets) Knows(p *workpb.Partition) (topic, name bool) {
 	return false, name
 }
 
-// CheckTopics fails if the offsets are only those of other topics, whose messages the listed ones may repeat. It
-// ignores keys that are no partition's.
+// CheckTopics fails if o has offsets for other topics, but for none of the named ones. The named topics might then
+// repeat messages that were already read. It ignores keys that don't identify a partition.
 func (o Offsets) CheckTopics(names []string) error {
 	var other string
 	for key := range o {
@@ -180,7 +183,7 @@ func (o Offsets) Resume(p *workpb.Partition) (int64, *Gap) {
 		return p.From, nil
 	case at < p.From:
 		return p.From, &Gap{Partition: p, From: at, To: p.From}
-	case at > p.To && p.TopicId == noID: // the only sign of a new topic
+	case at > p.To && p.TopicId == noID: // without topic IDs, this is the only sign of a recreated topic
 		return p.From, &Gap{Partition: p}
 	case at > p.To:
 		return p.To, &Gap{Partition: p}
@@ -189,10 +192,10 @@ func (o Offsets) Resume(p *workpb.Partition) (int64, *Gap) {
 	}
 }
 
-// Gap is messages that are gone before a job has read them.
+// Gap describes messages that were deleted before a job read them.
 type Gap struct {
 	Partition *workpb.Partition
-	// The offsets [From, To) are deleted. Both are 0 if the topic was made again or cut back.
+	// The offsets [From, To) were deleted. Both are 0 if the topic was recreated or truncated.
 	From, To int64
 }
 

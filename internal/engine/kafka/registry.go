@@ -25,7 +25,8 @@ const (
 	latestVersion = -1
 )
 
-// errNotRegistered is a registry's own answer that it lacks a subject, a version or a schema.
+// errNotRegistered means that the registry itself has answered that a subject, a version or a schema doesn't
+// exist.
 var errNotRegistered = errors.New("the registry doesn't have it")
 
 // Outage is the error of a registry that gives no usable answer. It says nothing about any message.
@@ -39,9 +40,10 @@ func (o *Outage) Error() string {
 }
 
 // Registry is a client of a schema registry. Its errors are an *Outage, or a *processor.Failure if a retry can't
-// mend them.
+// help.
 type Registry struct {
-	// Waiting makes requests wait for the end of an outage. It gets the outage at its start, and once a minute.
+	// Waiting is called when an outage starts, and then once a minute. If it is set, requests wait until the
+	// outage ends.
 	Waiting func(*Outage)
 
 	http    *network.Client
@@ -87,7 +89,7 @@ func (t registryTransport) RoundTrip(request *http.Request) (*http.Response, err
 	return answer, nil
 }
 
-// ask makes a request, and repeats it during an outage if the registry has Waiting.
+// ask makes a request. If r.Waiting is set, it retries the request during an outage.
 func (r *Registry) ask(ctx context.Context, request func() error) error {
 	const firstPause, longestPause = 100 * time.Millisecond, 2 * time.Second
 	var told time.Time
@@ -117,7 +119,8 @@ func sleep(ctx context.Context, pause time.Duration) error {
 	return context.Cause(ctx)
 }
 
-// refusal is a registry's answer that a user lacks a right, or that it doesn't accept a schema.
+// refusal is the error for a request that a registry rejects, because the user lacks a permission or the schema is
+// not accepted.
 type refusal struct {
 	status int
 	error  // a *processor.Failure
@@ -175,7 +178,7 @@ func (r *Registry) byID(ctx context.Context, id int) (s sr.Schema, err error) {
 
 // byVersion returns a version of a subject.
 func (r *Registry) byVersion(ctx context.Context, subject string, version int) (s sr.SubjectSchema, err error) {
-	if version != latestVersion { // old messages may need a reference that is deleted
+	if version != latestVersion { // include deleted versions, which old messages may still refer to
 		ctx = sr.WithParams(ctx, sr.ShowDeleted)
 	}
 	err = r.ask(ctx, func() (err error) {
@@ -218,8 +221,8 @@ func (r *Registry) references(ctx context.Context, of sr.Schema) (sources []sche
 	return sources, err
 }
 
-// Register returns the prefix of a topic's messages that have an Avro schema. It registers the schema only if the
-// topic's subject lacks it, so that a user who may only read can use it.
+// Register returns the prefix for a topic's messages with the given Avro schema. It registers the schema only if
+// the topic's subject lacks it, so a user with read-only access can use an existing schema.
 func (r *Registry) Register(ctx context.Context, topic, avro string) (prefix []byte, err error) {
 	subject, s := topic+valueSubject, sr.SubjectSchema{}
 	err = r.ask(ctx, func() (err error) {

@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// In returns the storage of the data roots. Nil roots allow every path. On a host of `run --ssh`, Open reads
-// local paths from the user's machine, and the other methods refuse them.
+// In returns a Storage that is confined to the given data roots. Nil roots allow every path. On a host of `run
+// --ssh`, Open reads local paths from the user's machine, and the other methods refuse local paths.
 func In(r *roots.Roots) Storage { return storage{r} }
 
 type storage struct{ roots *roots.Roots }
@@ -114,7 +114,7 @@ type file struct {
 // Size implements Opened.
 func (f file) Size() int64 { return f.size }
 
-// blockBytes is the least that a request asks for. Most files of a log are smaller, and cost one request.
+// blockBytes is the minimum size of a read request. Most files of a log are smaller, and so take only one request.
 const blockBytes = 4 << 20
 
 // object is an open object. It keeps the block of its latest read.
@@ -126,7 +126,7 @@ type object struct {
 	}
 
 	lock  sync.Mutex
-	start int64 // of block
+	start int64 // the offset of block in the object
 	block []byte
 }
 
@@ -205,7 +205,7 @@ func (s storage) Replace(ctx context.Context, path string, content []byte) error
 	return cmp.Or(b.Copy(ctx, draft, key), b.Delete(ctx, draft.Key))
 }
 
-// draftOf returns a new name beside a path. The readers of logs ignore it.
+// draftOf returns a temporary name in the same folder as a path. Readers of a table's log ignore such names.
 func draftOf(path string) string {
 	return location.Join(location.Dir(path), "."+location.Base(path)+"."+rand.Text()+".tmp")
 }
@@ -223,7 +223,7 @@ func (s storage) write(path string, content []byte, publish func(from, to string
 	if err != nil {
 		return err
 	}
-	defer func() { _ = s.roots.Remove(draft) }() // a draft that stays does no harm
+	defer func() { _ = s.roots.Remove(draft) }() // a leftover draft does no harm
 	_, err = file.Write(content)
 	if err = cmp.Or(err, file.Sync(), file.Close()); err != nil {
 		return err

@@ -1,6 +1,6 @@
-// Package lake describes the tables of a data lake, whose log says which Parquet files, and which of their
-// rows, belong to the table. Its subpackages delta and iceberg read and write such logs. They read no data
-// file: package source does that, and package sink/table writes them.
+// Package lake describes the tables of a data lake. A table's log says which Parquet files, and which of their
+// rows, belong to the table. The subpackages delta and iceberg read and write such logs. They don't touch data
+// files: package source reads those, and package sink/table writes them.
 package lake
 
 import (
@@ -9,15 +9,17 @@ import (
 	"time"
 )
 
-// Table is a Delta or an Iceberg table. Its methods refuse by name whatever they don't support.
+// Table is a Delta or an Iceberg table. If the table uses an unsupported feature, the methods return an error that
+// names the feature.
 type Table interface {
 	// Snapshot returns one version of the table, without reading its list of files.
 	// If there is no table, the error matches fs.ErrNotExist.
 	Snapshot(ctx context.Context, at At) (*Snapshot, error)
 	// Files yields a snapshot's data files. The order is the same at each call.
 	Files(ctx context.Context, s *Snapshot) iter.Seq2[*File, error]
-	// Appended yields the files of the rows that were appended after a version, up to a snapshot.
-	// A compaction adds none. It fails if rows were updated or deleted, or if a version between is gone.
+	// Appended yields the files with the rows that were appended after a version, up to a snapshot. Files from a
+	// compaction are not included. It fails if rows were updated or deleted, or if an intermediate version is
+	// gone.
 	Appended(ctx context.Context, after int64, s *Snapshot) iter.Seq2[*File, error]
 }
 
@@ -36,14 +38,15 @@ type Snapshot struct {
 	Columns []Field
 	// PartitionBy names the columns whose value is the same in all rows of a newly written file.
 	PartitionBy []string
-	// Checksum is that of Delta's commit, or 0. A table that is restored from a backup uses its versions again.
+	// Checksum is the checksum of Delta's commit, or 0. It is needed because a table that is restored from a
+	// backup reuses version numbers.
 	Checksum uint64
 }
 
 // Field is a column, a member of a struct, the element of a list, or the key or value of a map.
 type Field struct {
 	Name string
-	// Type is a DuckDB type. For a nested field it is STRUCT, LIST or MAP, and Children has the rest.
+	// Type is a DuckDB type. For a nested field it is just STRUCT, LIST or MAP, and Children describes the parts.
 	Type     string
 	Children []Field
 	Required bool
@@ -58,15 +61,16 @@ type File struct {
 	Path string // absolute, and below the snapshot's folder
 	Size int64  // in bytes
 	Rows int64  // including deleted rows; -1 if unknown
-	// Values has the columns whose value comes from the log, by their names in the snapshot. Each is text
-	// that DuckDB casts to the column's type, or nil for NULL.
+	// Values holds the values of the columns that come from the log instead of the file, keyed by their names in
+	// the snapshot. Each value is text that DuckDB casts to the column's type, or nil for NULL.
 	Values map[string]*string
 	// Bounds has the statistics of top-level columns, by their names in the snapshot.
 	Bounds  map[string]Bounds
 	Deletes []Deletes
 }
 
-// Bounds encloses the values of a column in a file. It may be wider than the values, never narrower.
+// Bounds encloses the values of a column in a file. The range may be wider than the actual values, but never
+// narrower.
 type Bounds struct {
 	Min, Max *string // text that DuckDB casts to the column's type; nil if unknown
 	Nulls    int64   // -1 if unknown
@@ -78,7 +82,7 @@ type Deletes struct {
 	Path           string // absolute, and below the snapshot's folder; empty if Inline is set
 	Offset, Length int64  // the bytes of a deletion vector in that file
 	Inline         []byte
-	// Of is the data file's path as a file of positional deletes spells it.
+	// Of is the data file's path, spelled exactly as in the file of positional deletes.
 	Of string
 	// Count is the number of deleted rows of this data file; -1 if unknown.
 	Count int64
@@ -97,17 +101,19 @@ const (
 // Committer is a table that jobs can write to.
 type Committer interface {
 	Table
-	// CheckWritable refuses a snapshot with a feature that a commit would have to keep or enforce, and can't.
+	// CheckWritable returns an error if a snapshot has a feature that a commit would have to maintain or enforce,
+	// and that Millrace doesn't support.
 	CheckWritable(s *Snapshot) error
 	// Committed returns the last epoch that a writer has committed, or -1.
 	Committed(ctx context.Context, writer string) (int64, error)
-	// Undone reports whether the table was set back to before a writer's last commit, whose epoch it still has.
-	// It reports false if the log no longer shows that commit.
+	// Undone reports whether the table was rolled back to before a writer's last commit, although the table still
+	// records that commit's epoch. It reports false if the log no longer shows that commit.
 	Undone(ctx context.Context, writer string) (bool, error)
 	// NewFolder returns the folder for the files of a table that doesn't exist yet. It creates no table.
 	NewFolder(ctx context.Context) (string, error)
-	// Commit makes a change exactly once, also beside other writers: it does nothing if the change IsSettled.
-	// It creates the table if Change.Base is nil and there is none. A change without files records its epoch too.
+	// Commit applies a change exactly once, even with concurrent writers: it does nothing if Change.IsSettled is
+	// true. It creates the table if Change.Base is nil and the table doesn't exist. A change without files still
+	// records its epoch.
 	Commit(ctx context.Context, c *Change) error
 }
 
@@ -115,20 +121,22 @@ type Committer interface {
 type Change struct {
 	Writer string // the job or the bookmark
 	Epoch  int64  // increases with each commit of the writer, unless After is set
-	// After, unless it is nil, is the writer's last epoch, or -1. Of all changes that follow one epoch, at most one
-	// is made, and Committed tells which.
+	// After, if not nil, makes the commit conditional: the writer's last committed epoch must equal *After, where
+	// -1 means none. So of all changes with the same After, at most one is committed, and Committed tells which.
 	After *int64
 	// Base is the snapshot that the files were written for. The commit fails if the table's columns or
 	// partitioning have changed since, or if it removes files and another writer has changed their partitions.
 	Base *Snapshot
-	// Folder, Columns and PartitionBy describe a table that the commit creates. The folder is from NewFolder.
-	// The files have the columns' IDs already, so an Iceberg table must get exactly those. They count from 1, first
-	// through the fields of a struct or map and then through the children of each, as in Iceberg's own library.
+	// Folder, Columns and PartitionBy describe the table if the commit creates it. The folder comes from
+	// NewFolder. The data files already contain the columns' field IDs, so an Iceberg table must get exactly these
+	// IDs. They are assigned from 1 as in Iceberg's own library: first to all fields of a struct or map, and then
+	// to the children of each field.
 	Folder      string
 	Columns     []Field
 	PartitionBy []string
 	Add, Remove []*File
-	// Replaces says which partitions lose all files that Base has in them, in addition to the files of Remove.
+	// Replaces selects the partitions that the commit replaces. All of Base's files in those partitions are
+	// removed, in addition to the files in Remove.
 	Replaces Replaces
 }
 

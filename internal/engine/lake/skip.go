@@ -12,7 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// MayMatch reports whether a row of the file may pass a condition, by its values and bounds. When in doubt, it may.
+// MayMatch reports whether any row of the file may pass a condition, judging by the file's Values and Bounds. When
+// in doubt, it returns true.
 func (f *File) MayMatch(c *workpb.Condition) bool { return c.MayPass(f.statistics) }
 
 func (f *File) statistics(test *workpb.Condition) workpb.Statistics {
@@ -30,7 +31,7 @@ func (f *File) statistics(test *workpb.Condition) workpb.Statistics {
 	return s
 }
 
-// compare compares a bound with a condition's value. If it can't, it returns unknown.
+// compare compares a bound with a condition's value. If they can't be compared, it returns the argument unknown.
 func compare(bound *string, c *workpb.Condition, unknown int) int {
 	switch typ := c.GetColumn().GetType(); {
 	case bound == nil:
@@ -48,7 +49,7 @@ func compare(bound *string, c *workpb.Condition, unknown int) int {
 	return unknown
 }
 
-// float returns NaN for text that is no number.
+// float parses a floating-point number. It returns NaN if the text is not a number.
 func float(text, typ string) float64 {
 	bits := 64
 	if typ == "FLOAT" {
@@ -61,7 +62,8 @@ func float(text, typ string) float64 {
 	return f
 }
 
-// number parses digits with a sign and a point; nil for other text. An exponent could cost any amount of memory.
+// number parses a decimal number with an optional sign and point, and returns nil for other text. It rejects
+// exponents, which could use unlimited memory.
 func number(text string) *big.Rat {
 	const longest = 80
 	if len(text) > longest || strings.Trim(text, "-.0123456789") != "" {
@@ -98,8 +100,8 @@ func stored(text, typ string) *big.Rat {
 	return nil
 }
 
-// ParseTime parses a date or a timestamp of ISO 8601 or SQL. Text without an offset is in a time zone, and is refused
-// if that is nil.
+// ParseTime parses a date or a timestamp in ISO 8601 or SQL syntax. Text without an offset is interpreted in the
+// given zone, and is rejected if zone is nil.
 func ParseTime(text string, zone *time.Location) (time.Time, bool) {
 	text = strings.Replace(text, "T", " ", 1)
 	for _, layout := range []string{time.DateTime + "Z07:00", time.DateTime + "Z07", "2006-01-02 15:04Z07:00"} {

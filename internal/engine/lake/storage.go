@@ -10,15 +10,15 @@ import (
 // Storage holds the files of tables, on a file system or in a bucket. Paths are absolute paths or URLs.
 // It is safe for concurrent use.
 type Storage interface {
-	// List yields, in any order, the files directly in a folder whose names sort after `after`.
-	// A folder that doesn't exist has none.
+	// List yields, in any order, the files directly in a folder whose names sort after `after`. It yields nothing
+	// if the folder doesn't exist.
 	List(ctx context.Context, folder, after string) iter.Seq2[Entry, error]
 	// Open opens a file. If there is none, the error matches fs.ErrNotExist.
 	Open(ctx context.Context, path string) (Opened, error)
 	// Create writes a file, which appears whole or not at all, and survives a crash.
 	// If the path is taken, the error matches fs.ErrExist.
 	Create(ctx context.Context, path string, content []byte) error
-	// Replace is Create for a path that may be taken.
+	// Replace is like Create, but overwrites an existing file.
 	Replace(ctx context.Context, path string, content []byte) error
 }
 

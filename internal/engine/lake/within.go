@@ -24,7 +24,7 @@ func Within(folder, path string) (string, error) {
 	return found, nil
 }
 
-// Canonical returns a location as Millrace spells it. Other engines write file:/data, s3a://bucket/data or
+// Canonical converts a location to Millrace's spelling. Other engines write file:/data, s3a://bucket/data or
 // abfss://container@account.dfs.core.windows.net/data.
 func Canonical(path string) string {
 	if rest, isFile := strings.CutPrefix(path, "file:/"); isFile {

@@ -14,13 +14,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Access holds what belongs to one allowed address.
+// Access holds the credentials and permissions of one allowed address.
 type Access struct {
 	address       string
 	password      string
 	cert, key, ca string // PEM files
-	tokenURL      string // the only endpoint whose tokens this address gets
-	givesTokens   bool   // some address's tokenURL is here
+	tokenURL      string // the only token endpoint whose tokens may be sent to this address
+	givesTokens   bool   // this address is the token endpoint of another address
 	cleartext     bool   // the owner of the secrets lets jobs send them without TLS
 	readable      bool   // jobs may read the tables of a database
 	variables     string // the prefix of the environment variables that set the fields; empty on a worker
@@ -63,8 +63,8 @@ func (a Access) Password(withTLS bool) (string, error) {
 	return a.password, nil
 }
 
-// CheckToken returns an error unless the address may get tokens from this URL. The whole URL counts, because
-// other paths on its host may belong to other tenants.
+// CheckToken returns an error unless tokens from this URL may be sent to the address. It compares the whole URL,
+// because other paths on the same host may belong to other tenants.
 func (a Access) CheckToken(url string, withTLS bool) error {
 	if a.variables == "" && url != a.tokenURL {
 		return processor.Unable("this worker sends no tokens from that token_url to %s: its operator can allow that with --allow-connect '%[1]s?token_url=%s'", a.address, url)
@@ -79,7 +79,7 @@ func (a Access) checkEncrypted(withTLS bool) error {
 	return processor.Unable("this worker logs in to %s only with TLS: use TLS in the job, or its operator can add --allow-connect '%[1]s?tls=false'", a.address)
 }
 
-// PasswordRemedy says how to give the address its password.
+// PasswordRemedy returns advice on how to configure the address's password.
 func (a Access) PasswordRemedy() string {
 	if a.variables != "" {
 		return "it comes from " + a.variables + "PASSWORD"
@@ -87,7 +87,7 @@ func (a Access) PasswordRemedy() string {
 	return "a worker takes it from --allow-connect " + a.address + "=VARIABLE"
 }
 
-// FilesRemedy says how to give the address some of the files cert, key and ca.
+// FilesRemedy returns advice on how to configure the named TLS files of the address: cert, key or ca.
 func (a Access) FilesRemedy(names ...string) string {
 	if a.variables != "" {
 		return "set " + a.variables + strings.ToUpper(strings.Join(names, " and "+a.variables))
@@ -113,13 +113,14 @@ func (a Access) TLS() (*tls.Config, error) {
 		if err != nil {
 			return nil, processor.Unable("read the client certificate for %s: %v: give it and its key in PEM format, without a passphrase", a.address, err)
 		}
-		// Offer it even if the server lists other issuers, so that the server says what is wrong.
+		// Offer the certificate even if the server lists other issuers, so that the server's error says what is
+		// wrong.
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	}
 	return config, nil
 }
 
-// Explain adds the remedy to an error of TLS. It returns other errors unchanged.
+// Explain adds advice to a TLS error. It returns other errors unchanged.
 func (a Access) Explain(err error) error {
 	_, unknownCA := errors.AsType[x509.UnknownAuthorityError](err)
 	_, otherName := errors.AsType[x509.HostnameError](err)

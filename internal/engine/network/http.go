@@ -20,8 +20,8 @@ func AddressOf(to *url.URL) string {
 }
 
 // Client sends HTTP requests to allowed addresses, with each address's certificate and CA. A URL such as
-// https://user@host/ logs in with the address's password. A redirect is returned like any other answer, because it
-// could lead to any address. Errors that a retry can't mend are of the type *processor.Failure.
+// https://user@host/ logs in with the address's password. Redirects are returned and not followed, because they
+// could lead to any address. Errors that a retry can't fix have the type *processor.Failure.
 type Client struct {
 	rules   *Rules
 	service Service
@@ -72,7 +72,7 @@ func (c *Client) clientFor(access Access) (*http.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	config.ServerName = "" // a proxy has another name
+	config.ServerName = "" // let net/http set the name, because a proxy has a different one
 	c.clients[access.address] = &http.Client{
 		Timeout:       c.timeout,
 		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, IdleConnTimeout: time.Minute},

@@ -55,7 +55,7 @@ func TestAServerGetsOnlyWhatBelongsToIt(t *testing.T) {
 		{"other:1", "https://HOST", "may not connect"},
 		{"HOST?ca=CA", "https://HOST/moved", "307 "},
 		{"registry:80=SECRET", "http://me@registry", "only with TLS"},
-		// A token endpoint's secret and certificate serve only to get tokens.
+		// A token endpoint's secret and certificate are used only to get tokens.
 		{"HOST=SECRET?ca=CA&cert=CERT broker:1?token_url=https://HOST/token", "https://me@HOST", "no password"},
 		{"HOST=SECRET?ca=CA&cert=CERT broker:1?token_url=https://HOST/token", "https://HOST", "200 password= certificates=0"},
 	} {

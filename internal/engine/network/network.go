@@ -47,7 +47,8 @@ func Parse(entries []string) (*Rules, error) {
 		rule, parameters, _ := strings.Cut(entry, "?")
 		address, _, _ := strings.Cut(rule, "=")
 		if err := r.add(address, rule, parameters); err != nil {
-			return nil, fmt.Errorf("--allow-connect %s: %w", address, err) // the rest may be a password
+			// Quote only the address, because the rest may be a password.
+			return nil, fmt.Errorf("--allow-connect %s: %w", address, err)
 		}
 	}
 	for address, a := range r.allowed {
@@ -88,7 +89,8 @@ func (r *Rules) add(address, rule, parameters string) error {
 	return nil
 }
 
-// complete checks an address's files, and reserves the password of its token endpoint.
+// complete checks an address's TLS files. If the address has a token endpoint, it reserves that endpoint's
+// password for token requests.
 func (r *Rules) complete(a Access) error {
 	if _, err := a.TLS(); err != nil || a.tokenURL == "" {
 		return err
@@ -114,8 +116,9 @@ func isHostPort(address string) bool {
 	return err == nil && badPort == nil && number > 0 && host != "" && !strings.ContainsAny(host, "*/@")
 }
 
-// Access returns what belongs to an address, or an error unless the address is allowed. Addresses are compared
-// byte by byte, before any name is resolved: a client may control what its own names resolve to.
+// Access returns the credentials and permissions of an address, or an error if the address is not allowed.
+// Addresses are compared byte by byte, before any name is resolved, because a client may control what its own
+// names resolve to.
 func (r *Rules) Access(service Service, address string) (Access, error) {
 	if r == nil {
 		return ownAccess(service, address)
@@ -124,15 +127,15 @@ func (r *Rules) Access(service Service, address string) (Access, error) {
 	if _, all := r.allowed[anyAddress]; !named && (!all || isSocket(address)) {
 		return Access{}, processor.Unable("this worker may not connect to %s: its operator can allow that with --allow-connect %[1]s", address)
 	}
-	if a.givesTokens && service != OAuth { // With the secret, a job could ask for a token in another way.
+	if a.givesTokens && service != OAuth { // with the secret, a job could request tokens by another route
 		a = Access{ca: a.ca}
 	}
 	a.address = address
 	return a, nil
 }
 
-// ownAccess reads a service's environment variables. A job with two servers of one kind needs a secret for each, so a
-// worker's rule in MILLRACE_ALLOW_CONNECT comes first.
+// ownAccess returns an address's credentials from the service's environment variables. A rule for the address in
+// MILLRACE_ALLOW_CONNECT takes precedence, because a job with two servers of one kind needs a secret for each.
 func ownAccess(service Service, address string) (Access, error) {
 	var entries []string
 	if list := os.Getenv("MILLRACE_ALLOW_CONNECT"); strings.Contains(list, address) {
@@ -152,7 +155,8 @@ func ownAccess(service Service, address string) (Access, error) {
 	}, nil
 }
 
-// Variables returns the names of the services' environment variables, after MILLRACE_. PostgreSQL has its own.
+// Variables returns the names of the services' environment variables, without the prefix MILLRACE_. PostgreSQL is
+// not included, because it uses its own PG* variables.
 func Variables() (names []string) {
 	for _, service := range []Service{Iceberg, Kafka, OAuth, Registry, Webhook} {
 		for _, part := range []string{"PASSWORD", "CERT", "KEY", "CA"} {

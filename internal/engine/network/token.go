@@ -29,7 +29,7 @@ const (
 
 // Grant describes a request for an OAuth token with client credentials.
 type Grant struct {
-	// URL of the token endpoint. The client's secret is the password of its address.
+	// URL is the token endpoint. The client secret is the password of the endpoint's address.
 	URL string
 	// ClientID identifies the client.
 	ClientID string
@@ -43,7 +43,8 @@ var tokens struct {
 	of map[tokenKey]token
 }
 
-// tokenKey has the secret, so that a token goes only to a caller who could have asked for it.
+// tokenKey is the key of a cached token. It includes the secret, so that a token goes only to a caller who could
+// have requested it.
 type tokenKey struct {
 	Grant
 	secret string
@@ -54,8 +55,9 @@ type token struct {
 	renew, expires time.Time
 }
 
-// Token returns a token. It gets a new one after half of the old one's lifetime. While the endpoint is down, the old
-// one serves until it expires. The caller must ask Access.CheckToken before it sends the token anywhere.
+// Token returns a token. It fetches a new token after half of the old token's lifetime. If the endpoint is down,
+// it returns the old token until that expires. The caller must call Access.CheckToken before it sends the token
+// anywhere.
 func (r *Rules) Token(ctx context.Context, g Grant) (string, error) {
 	to, err := url.Parse(g.URL)
 	if err != nil {
@@ -120,7 +122,8 @@ func (r *Rules) fetchToken(ctx context.Context, key tokenKey, endpoint Access) (
 	return token{text: got.AccessToken, renew: asked.Add(expires.Sub(asked) / 2), expires: expires}, nil
 }
 
-// explainRefusal leaves out the answer's text but for its error code, because an endpoint may repeat the request.
+// explainRefusal returns the error for a refused token request. It includes only the response's error code and not
+// its text, because an endpoint may echo the request.
 func explainRefusal(refusal *oauth2.RetrieveError, key tokenKey, endpoint Access) error {
 	status := refusal.Response.StatusCode
 	answer := strings.TrimSpace(fmt.Sprintf("%s answers %d %.40s", endpoint.address, status, strings.ReplaceAll(refusal.ErrorCode, key.secret, "")))

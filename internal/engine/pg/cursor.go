@@ -16,15 +16,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Transactions commit in another order than they take their IDs and times. So an incremental job first notes the
-// greatest value of its cursor column, and then the open transactions. Only those can still commit smaller values.
-// The job's reader waits for them, and takes its snapshot afterwards.
+// Transactions don't commit in the order in which they take their IDs and timestamps. So an incremental job first
+// records the greatest value of its cursor column, and then the open transactions. Only those transactions can
+// still commit smaller values. The job's reader waits for them to end, and takes its snapshot afterwards.
 
-// writersDeadline limits that wait. Tests shorten it.
+// writersDeadline limits the wait for open transactions. Tests shorten it.
 var writersDeadline = time.Minute
 
-// presentOf has the types of cursor columns. For a time, it has the latest present moment on earth: a value beyond
-// that would hide all rows until then.
+// presentOf has an entry for each type that a cursor column may have. For a time type, the entry is SQL for the
+// current time, in the latest time zone on earth if the type has no zone. A cursor value in the future would hide
+// all new rows until that time.
 var presentOf = map[uint32]string{
 	pgtype.Int2OID: "", pgtype.Int4OID: "", pgtype.Int8OID: "", pgtype.TimestamptzOID: "now()",
 	pgtype.TimestampOID: "now() AT TIME ZONE INTERVAL '14 hours'", pgtype.DateOID: "now() AT TIME ZONE INTERVAL '14 hours'",
@@ -39,7 +40,7 @@ type candidate struct {
 	Identity string
 }
 
-// FindCursor returns the cursor of an incremental job, without `after`.
+// FindCursor returns the cursor of an incremental job. It leaves the field `after` unset.
 func (t *Table) FindCursor(ctx context.Context) (*workpb.Cursor, error) {
 	if t.Query != "" {
 		return nil, processor.Fatal("--incremental can't tell which rows of a query are new: name a table with ?table=, and filter it in the job's query")
@@ -75,7 +76,9 @@ func (t *Table) FindCursor(ctx context.Context) (*workpb.Cursor, error) {
 	if err := t.checkSequence(ctx, cursor); err != nil {
 		return nil, t.failed(err)
 	}
-	var server string // two servers that one script has set up have the same OIDs; an operator may hide this number
+	// Add the server's ID, because two servers that were set up by the same script have the same OIDs. Errors are
+	// ignored, because an operator may hide the ID.
+	var server string
 	_ = t.conn.QueryRow(ctx, "SELECT system_identifier::text FROM pg_control_system()").Scan(&server)
 	cursor.Identity += " " + server
 	open, err := t.writers(ctx, cursor)
@@ -88,8 +91,9 @@ func (t *Table) FindCursor(ctx context.Context) (*workpb.Cursor, error) {
 	return cursor, nil
 }
 
-// checkSequence refuses a serial cursor that ends above its sequence, because it would skip all rows until the
-// sequence gets there. It passes if the sequence was never used, as on a subscriber, or if the user may not see it.
+// checkSequence refuses a serial cursor whose greatest value is ahead of its sequence. Later runs would skip all
+// new rows until the sequence catches up. The check passes if the sequence was never used, as on a replication
+// subscriber, or if the user may not read it.
 func (t *Table) checkSequence(ctx context.Context, cursor *workpb.Cursor) error {
 	if !cursor.GetSerial() || cursor.GetUntil() == "" {
 		return nil
@@ -137,7 +141,8 @@ func (t *Table) chooseCursor(ctx context.Context) (candidate, error) {
 // Compare compares the end of a cursor's range with its start: -1, 0 or 1. Neither may be empty.
 func (t *Table) Compare(ctx context.Context, cursor *workpb.Cursor) (order int, err error) {
 	c := t.columns[slices.IndexFunc(t.columns, func(c *column) bool { return c.stored == cursor.GetColumn() })]
-	query := fmt.Sprintf("SELECT ($1::%s > $2::%[1]s)::int - ($1::%[1]s < $2::%[1]s)::int", c.kind.typ) // PostgreSQL knows these names too
+	// The column's DuckDB type name is valid in PostgreSQL too.
+	query := fmt.Sprintf("SELECT ($1::%s > $2::%[1]s)::int - ($1::%[1]s < $2::%[1]s)::int", c.kind.typ)
 	if err := t.conn.QueryRow(ctx, query, cursor.GetUntil(), cursor.GetAfter()).Scan(&order); err != nil {
 		return 0, t.failed(err)
 	}
@@ -147,11 +152,11 @@ func (t *Table) Compare(ctx context.Context, cursor *workpb.Cursor) (order int, 
 // writer is an open transaction.
 type writer struct {
 	ID      string
-	Process int // 0 if it is prepared for a commit in two phases
+	Process int // 0 for a prepared transaction (two-phase commit)
 }
 
-// A transaction that has taken a serial number holds a lock on the sequence or the table. One that has only read
-// the clock may hold any lock, or just that on its own ID.
+// A transaction that has taken a serial number holds a lock on the sequence or the table. A transaction that has
+// only read the clock may hold any lock, or only the lock on its own ID.
 const (
 	serialWriters = `SELECT DISTINCT virtualtransaction, coalesce(pid, 0) FROM pg_locks
 		WHERE mode = 'RowExclusiveLock' AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -166,11 +171,12 @@ func (t *Table) writers(ctx context.Context, cursor *workpb.Cursor) ([]writer, e
 	if cursor.GetSerial() {
 		query, args = serialWriters, []any{t.from, cursor.GetColumn()}
 	}
-	rows, _ := t.conn.Query(ctx, query, args...) // rows has the error
+	rows, _ := t.conn.Query(ctx, query, args...) // any error is reported by rows
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[writer])
 }
 
-// awaitWriters returns when the transactions have ended that may add rows within a cursor's range. The cursor may be nil.
+// awaitWriters waits for the end of all transactions that may still add rows within a cursor's range. The cursor
+// may be nil.
 func (t *Table) awaitWriters(ctx context.Context, cursor *workpb.Cursor, tell func(*pb.Note)) error {
 	if len(cursor.GetWriters()) == 0 {
 		return nil
@@ -194,7 +200,8 @@ func (t *Table) awaitWriters(ctx context.Context, cursor *workpb.Cursor, tell fu
 		}
 		var now []writer
 		now, err = t.writers(ctx, cursor)
-		mayBePrepared := slices.ContainsFunc(open, func(w writer) bool { return w.Process != 0 }) // and then have another ID
+		// A running transaction may have been prepared in the meantime, and then shows up under another ID.
+		mayBePrepared := slices.ContainsFunc(open, func(w writer) bool { return w.Process != 0 })
 		open = slices.DeleteFunc(now, func(w writer) bool { return !slices.Contains(open, w) && (w.Process != 0 || !mayBePrepared) })
 	}
 	return err

@@ -1,8 +1,8 @@
 // Package pg connects to PostgreSQL, and reads its tables, views and queries as Arrow records. Package
 // sink/postgres writes to them.
 //
-// A snapshot ends with its connection, and no lease lasts for a whole job. So one batch reads a whole table. It
-// shares its snapshot between several connections, and a retry starts again with a new one.
+// A snapshot ends with its connection, and no lease lasts for a whole job. So one batch reads a whole table. That
+// batch shares its snapshot between several connections, and a retry starts over with a new snapshot.
 package pg
 
 import (
@@ -33,7 +33,7 @@ func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*pgx.
 		return nil, err
 	}
 	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return sqlname.Equal(name, "timezone") })
-	config.RuntimeParams["timezone"] = zone // poolers pass it on
+	config.RuntimeParams["timezone"] = zone // connection poolers pass this startup parameter on
 	return connect(ctx, rules, config)
 }
 
@@ -51,7 +51,7 @@ func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) 
 	}
 	// Without keepalives, the locks of a worker whose machine has died would stay for hours.
 	_, _ = conn.Exec(ctx, "SELECT set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)")
-	// With other settings, a value's text could mean another value.
+	// Fix the output formats. With other settings, a value's text could be read back as a different value.
 	if _, err := conn.Exec(ctx, "SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; SET array_nulls = on"); err != nil {
 		conn.Close(context.Background())
 		return nil, Describe("connect to PostgreSQL", err)
@@ -59,20 +59,22 @@ func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) 
 	return conn, nil
 }
 
-// lacksTLS reports whether the driver's last try has found a server without TLS. Its error has a line for each try.
+// lacksTLS reports whether the driver's last connection attempt reached a server without TLS. The driver's error
+// has one line for each attempt.
 func lacksTLS(err error) bool { return strings.HasSuffix(err.Error(), "server refused TLS connection") }
 
 // fatalClasses are the SQLSTATE classes that a retry can't fix: unsupported features, subqueries with too many rows,
 // bad data, constraints, logins, unknown databases and schemas, syntax, limits, and triggers' exceptions.
 var fatalClasses = []string{"0A", "21", "22", "23", "28", "3D", "3F", "42", "54", "P0"}
 
-// IsFatal reports whether a retry would meet an error again.
+// IsFatal reports whether an error would recur on a retry.
 func IsFatal(err *pgconn.PgError) bool { return slices.Contains(fatalClasses, ClassOf(err)) }
 
 // ClassOf returns the first two characters of an error's SQLSTATE.
 func ClassOf(err *pgconn.PgError) string { return err.Code[:min(2, len(err.Code))] }
 
-// Describe describes an error on one line, and makes it fatal if a retry can't help. What is the action that has failed.
+// Describe describes an error on one line, and makes it fatal if a retry can't help. The argument what names the
+// action that failed.
 func Describe(what string, err error) error {
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		return failure
@@ -90,7 +92,8 @@ func Describe(what string, err error) error {
 	}
 }
 
-// Match returns the index of a name, or else of the only name that differs from it in case; -1 if there is none.
+// Match returns the index of a name in a list. Without an exact match, it returns the index of the only name that
+// matches when case is ignored. It returns -1 if nothing matches.
 func Match(names []string, name string) (int, error) {
 	if at := slices.Index(names, name); at >= 0 {
 		return at, nil
@@ -103,11 +106,12 @@ func Match(names []string, name string) (int, error) {
 	return at, nil
 }
 
-// Find gives a table and its schema the spelling that they have in the database. It leaves unknown names unchanged.
+// Find returns the names of a table and its schema as they are spelled in the database. It leaves unknown names
+// unchanged.
 func Find(ctx context.Context, conn *pgx.Conn, table string) (pgx.Identifier, error) {
 	const tables = `SELECT relname FROM pg_class WHERE lower(relname::text COLLATE "default") = lower($1) AND relkind IN ('r', 'p', 'v', 'm', 'f') AND `
 	respell := func(name *string, query string, more ...any) error {
-		rows, _ := conn.Query(ctx, query, append([]any{*name}, more...)...) // rows has the error
+		rows, _ := conn.Query(ctx, query, append([]any{*name}, more...)...) // any error is reported by rows
 		names, err := pgx.CollectRows(rows, pgx.RowTo[string])
 		if err != nil {
 			return Describe("look for the table "+table, err)

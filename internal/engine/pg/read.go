@@ -34,8 +34,9 @@ const (
 	begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 )
 
-// Read yields the wanted rows of one snapshot, in the planned columns and a time zone. A view's or a query's rows
-// keep their order. Tell takes notes, and may be nil. A table can be read only once.
+// Read yields the wanted rows of one snapshot, with the planned columns and in the given time zone. The rows of a
+// view or a query keep their order. The function tell receives notes, and may be nil. A Table can be read only
+// once.
 func (t *Table) Read(ctx context.Context, planned []*workpb.Column, zone string, wanted *workpb.PostgresRead, tell func(*pb.Note)) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		ctx, cancel := context.WithCancel(ctx)
@@ -73,20 +74,20 @@ func schemaIn(zone string, columns []*workpb.Column) *arrow.Schema {
 	return arrow.NewSchema(fields, nil)
 }
 
-// scan is one reading of a table.
+// scan is one pass over a table.
 type scan struct {
 	*Table
 	*statement
 	schema  *arrow.Schema
 	batches chan arrow.RecordBatch
-	ranges  int64        // of pages; 1 if one query reads all rows
-	taken   atomic.Int64 // of ranges
+	ranges  int64        // the number of page ranges; 1 if one query reads all rows
+	taken   atomic.Int64 // the number of ranges that connections have taken
 }
 
 func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb.PostgresRead) (err error) {
 	mayLock, pages := s.layout(ctx)
 	start := begin
-	if mayLock { // before the snapshot, in which a table that is rewritten later would look empty
+	if mayLock { // lock before taking the snapshot, in which a table rewritten later would look empty
 		start += "; LOCK TABLE " + s.from + " IN ACCESS SHARE MODE"
 	}
 	if _, err := s.conn.Exec(ctx, start); err != nil {
@@ -112,8 +113,9 @@ func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb
 	return s.checkPartitions(ctx)
 }
 
-// checkPartitions fails if a table that the snapshot knows has become a partition since. No lock of a reader prevents
-// that, and only the later ranges have its rows. Unlike pg_class, pg_partition_tree ignores the snapshot.
+// checkPartitions fails if an existing table was attached as a partition after the snapshot was taken. A reader's
+// locks can't prevent that, and only the ranges that are read afterwards would include the new partition's rows.
+// The check works because pg_partition_tree ignores the snapshot, whereas pg_class respects it.
 func (s *scan) checkPartitions(ctx context.Context) error {
 	var attached bool
 	err := s.conn.QueryRow(ctx, `
@@ -124,13 +126,15 @@ func (s *scan) checkPartitions(ctx context.Context) error {
 	return err
 }
 
-// layout reports whether the user may lock the table. If it can be read in ranges of pages, it also returns the
-// pages of its largest partition. That takes PostgreSQL 14, and rows that lie in the database's own heap.
+// layout reports whether the user may lock the table. If the table can be read in ranges of pages, it also returns
+// the number of pages in the largest partition. That requires PostgreSQL 14, and rows that are stored in the
+// database's own heap.
 func (t *Table) layout(ctx context.Context) (mayLock bool, pages int64) {
 	if t.Query != "" {
 		return false, 0
 	}
-	// After an error, as from another database with PostgreSQL's protocol, one query reads all rows.
+	// Ignore errors, such as those from another database that speaks PostgreSQL's protocol. A single query then
+	// reads all rows.
 	_ = t.conn.QueryRow(ctx, `
 		SELECT c.relkind IN ('r', 'p', 'v') AND has_table_privilege(c.oid, 'SELECT'), (
 			SELECT CASE WHEN current_setting('server_version_num')::int >= 140000 AND bool_and(am.amname IS NOT DISTINCT FROM 'heap' AND NOT p.relhassubclass)
@@ -138,13 +142,14 @@ func (t *Table) layout(ctx context.Context) (mayLock bool, pages int64) {
 			FROM pg_class p LEFT JOIN pg_am am ON am.oid = p.relam
 			WHERE p.oid IN (SELECT relid FROM pg_partition_tree(c.oid) WHERE isleaf UNION SELECT c.oid WHERE c.relkind <> 'p'))
 		FROM pg_class c WHERE c.oid = $1::regclass`, t.from).Scan(&mayLock, &pages)
-	if !mayLock { // see help
+	if !mayLock { // parallel reading needs the lock; see scan.help
 		return false, 0
 	}
 	return true, pages
 }
 
-// preferIndex lets one query read all rows if an index finds them. Each range would search that index again.
+// preferIndex switches to a single query for all rows if the database would use an index. Otherwise each range
+// would search that index again.
 func (s *scan) preferIndex(ctx context.Context) error {
 	if s.ranges == 1 || len(s.conditions) == 0 {
 		return nil
@@ -180,8 +185,9 @@ func (s *scan) readAll(ctx context.Context) error {
 	return all.Wait()
 }
 
-// help reads ranges on a new connection. If that can't join the snapshot, the others do its work. It doesn't wait
-// for its lock: it could queue behind an ALTER TABLE that waits for the first connection, and none would go on.
+// help reads ranges on an additional connection. If that connection can't join the snapshot, the other connections
+// do its work. It doesn't wait for its table lock, because that could deadlock: it could queue behind an ALTER
+// TABLE that is waiting for the first connection.
 func (s *scan) help(ctx, joining context.Context, snapshot string) error {
 	conn, err := connect(joining, s.rules, s.config)
 	if err != nil {
@@ -194,7 +200,8 @@ func (s *scan) help(ctx, joining context.Context, snapshot string) error {
 	return s.readRanges(ctx, conn)
 }
 
-// readRanges reads ranges until none is left. The first and the last are open, so the number of pages need not be exact.
+// readRanges reads ranges until none is left. The first and the last range are open-ended, so the number of pages
+// need not be exact.
 func (s *scan) readRanges(ctx context.Context, conn *pgx.Conn) error {
 	rows := s.newRows()
 	for n := s.taken.Add(1); n <= s.ranges; n = s.taken.Add(1) {
@@ -205,7 +212,7 @@ func (s *scan) readRanges(ctx context.Context, conn *pgx.Conn) error {
 		if n < s.ranges {
 			pages = append(pages, fmt.Sprintf("ctid < '(%d,0)'", n*rangePages))
 		}
-		// An early return leaves the result unread, and the connection is closed.
+		// An early return leaves the result unread. That is fine, because the connection is then closed.
 		result := conn.PgConn().ExecParams(ctx, s.sql(pages...), s.values, s.types, nil, s.formats)
 		for result.NextRow() {
 			if err := rows.add(ctx, result.Values()); err != nil {

@@ -67,7 +67,7 @@ func (d database) exec(statements string) {
 	check(d.T, err)
 }
 
-// await returns when a query has a row.
+// await waits until a query returns a row.
 func (d database) await(query string) {
 	for found := false; !found; {
 		check(d.T, d.conn.QueryRow(d.Context(), "SELECT EXISTS ("+query+")").Scan(&found))
@@ -112,7 +112,7 @@ func (d database) want(got string, err error, want string) {
 	}
 }
 
-// large makes a table t of three ranges in its larger partition, with one row on each page.
+// large creates a table t whose larger partition spans three ranges of pages. Each page has one row.
 const large = `
 	CREATE TABLE t (id int, text text) PARTITION BY RANGE (id);
 	CREATE TABLE small PARTITION OF t FOR VALUES FROM (0) TO (11);
@@ -156,7 +156,8 @@ func attachedPartition(d database) {
 	}
 }
 
-// waitingAlter lets a statement wait for the first connection's lock before another connection asks for its own.
+// waitingAlter makes an ALTER TABLE wait for the first connection's lock, before a second connection asks for its
+// lock.
 func waitingAlter(d database) {
 	d.exec(large)
 	t, other, done := d.open("table=t"), d.connect(), make(chan error, 1)
@@ -195,7 +196,7 @@ func oddValues(d database) {
 	d.want("", err, "the parameter $1")
 }
 
-// lateCommits commits a row after a job has noted a greater value.
+// lateCommits commits a row after a job has already recorded a greater cursor value.
 func lateCommits(d database) {
 	defer func(usual time.Duration) { writersDeadline = usual }(writersDeadline)
 	d.exec("CREATE TABLE t (id serial, at timestamptz NOT NULL DEFAULT now())")
@@ -244,14 +245,15 @@ func rowAboveSequence(d database) {
 	_, err := d.open("table=t").FindCursor(d.Context())
 	d.want("", err, "setval('public.t_id_seq', 999)")
 
-	// The right to read the table is enough. The identity has the server's own, since OIDs repeat between servers.
+	// Permission to read the table is enough. The cursor's identity includes the server's ID, because OIDs repeat
+	// between servers.
 	var server string
 	check(d.T, d.conn.QueryRow(d.Context(), "SELECT system_identifier::text FROM pg_control_system()").Scan(&server))
 	cursor, err := d.open("table=t&user=guest&password=a").FindCursor(d.Context())
 	d.want(cursor.GetIdentity(), err, server)
 }
 
-// FuzzValues gives each type a hostile server's bytes.
+// FuzzValues decodes arbitrary bytes as each type, as a hostile server could send them.
 func FuzzValues(f *testing.F) {
 	f.Add(uint32(numericOID), uint8(0), []byte("\x00\x01\x00\x00\x00\x00\x00\x02\x00\x07"))
 	f.Add(uint32(23), uint8(1), []byte("\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x17\x00\x00\x00\x01\x00\x00\x00\x01\x00\x00\x00\x04\x00\x00\x00\x07"))

@@ -12,16 +12,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// statement is the SELECT that reads what a job needs of a table. A plan's values are only its parameters, and its
-// names are only compared with the table's own.
+// statement is the SELECT that reads what a job needs from a table. It doesn't put text from the plan into the
+// SQL: the plan's values become parameters, and its names are only matched against the table's own names.
 type statement struct {
 	table      *Table
-	selected   []int // the indexes of the columns
+	selected   []int // the indexes of the selected columns
 	list       []string
 	formats    []int16
 	conditions []string
 	values     [][]byte
-	types      []uint32 // of values
+	types      []uint32 // the type OID of each of the values
 }
 
 func (t *Table) newStatement(wanted *workpb.PostgresRead) *statement {
@@ -44,10 +44,11 @@ func (t *Table) newStatement(wanted *workpb.PostgresRead) *statement {
 	return s
 }
 
-// limit adds a bound of a cursor's range, unless its value is empty.
+// limit adds a condition for one end of a cursor's range. It does nothing if the value is empty.
 func (s *statement) limit(cursor *workpb.Cursor, operator, value string) {
 	if value != "" {
-		s.conditions = append(s.conditions, quote(cursor.GetColumn())+" "+operator+" "+s.parameter(0, value)) // it gets the column's type
+		// With type 0, the parameter gets the column's type.
+		s.conditions = append(s.conditions, quote(cursor.GetColumn())+" "+operator+" "+s.parameter(0, value))
 	}
 }
 
@@ -57,7 +58,7 @@ func (s *statement) parameter(typ uint32, value string) string {
 	return "$" + strconv.Itoa(len(s.values))
 }
 
-// sql returns the query, with more conditions.
+// sql returns the query, with the given additional conditions.
 func (s *statement) sql(more ...string) string {
 	query := "SELECT " + strings.Join(s.list, ", ") + " FROM " + s.table.relation()
 	if all := slices.Concat(s.conditions, more); len(all) > 0 {
@@ -87,7 +88,7 @@ func (s *statement) condition(c *workpb.Condition) string {
 	return "(" + strings.Join(operands, " "+operator+" ") + ")"
 }
 
-// test is condition for one column.
+// test is like condition, for a test of a single column.
 func (s *statement) test(test *workpb.Condition) string {
 	at := slices.IndexFunc(s.table.columns, func(c *column) bool { return c.name == test.GetColumn().GetName() })
 	if at < 0 || s.table.columns[at].kind == &asText { // a composite value may be neither NULL nor NOT NULL
@@ -99,7 +100,7 @@ func (s *statement) test(test *workpb.Condition) string {
 		return quote(c.stored) + " " + operator
 	case c.parameter == 0, c.Dimensions > 0, !slices.Contains([]string{"=", "<>", "<", "<=", ">", ">="}, operator):
 		return ""
-	case c.parameter == pgtype.TextOID && (operator != "=" || !s.table.canEncode(test.GetValue())): // collations differ
+	case c.parameter == pgtype.TextOID && (operator != "=" || !s.table.canEncode(test.GetValue())): // collations may differ
 		return ""
 	}
 	value, ok := c.literal(test.GetValue())

@@ -28,8 +28,8 @@ type Table struct {
 	columns []*column
 }
 
-// Open connects to the database, and finds the columns. With rules, it opens only a table or a view, at an
-// address that allows reading. The caller closes the table.
+// Open connects to the database, and finds the columns. If rules is not nil, Open refuses queries, and the address
+// must allow reading. The caller closes the table.
 func Open(ctx context.Context, rules *network.Rules, in jobspec.PostgresInput) (*Table, error) {
 	if rules != nil && in.Query != "" { // even in a read-only transaction, a query can lock tables or end other sessions
 		return nil, processor.Fatal("a cluster runs no query in PostgreSQL: create a view, and name it with ?table=, or use millrace run")
@@ -52,7 +52,7 @@ func Open(ctx context.Context, rules *network.Rules, in jobspec.PostgresInput) (
 	return t, nil
 }
 
-// Close ends the connection. The methods without a context still work.
+// Close closes the connection. Methods that take no context still work afterwards.
 func (t *Table) Close() { t.conn.Close(context.Background()) }
 
 // failed describes an error of reading.
@@ -84,7 +84,7 @@ func (t *Table) describe(ctx context.Context) ([]*column, error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(described.ParamOIDs) > 0 { // it would get the value of a filter
+	if len(described.ParamOIDs) > 0 { // a $1 in the query would receive the value of one of our filters
 		return nil, processor.Fatal("%s has the parameter $1, which nothing sets: write its value into the query", t.Name())
 	}
 	var types, modifiers, tables, numbers []int64
@@ -109,7 +109,7 @@ func (t *Table) describe(ctx context.Context) ([]*column, error) {
 		return nil, processor.Fatal("%s has no columns", t.Name())
 	}
 	columns := make([]*column, len(names))
-	for i, name := range reader.Distinct(names) { // PostgreSQL tells a from A, and a query may repeat a name
+	for i, name := range reader.Distinct(names) { // PostgreSQL's names are case-sensitive, and a query may repeat a name
 		columns[i] = newColumn(name, described.Fields[i].Name, found[i])
 		if t.Query != "" {
 			columns[i].stored = "column " + strconv.Itoa(i+1)
@@ -139,7 +139,8 @@ func (t *Table) Columns() []*workpb.Column {
 	return columns
 }
 
-// ChangeOf completes "The column …" if one of Columns is read as text in place of its type. Otherwise it returns "".
+// ChangeOf describes a column that is read as text instead of its own type. The text is meant to follow the words
+// "The column …". It is "" for other columns.
 func (t *Table) ChangeOf(index int) string {
 	switch c := t.columns[index]; {
 	case c.kind != &asText:
@@ -158,7 +159,8 @@ var plannedSize = regexp.MustCompile(`rows=(\d+) width=(\d+)`)
 // EstimateBytes returns the database's guess of the size of all values; 0 if it has none.
 func (t *Table) EstimateBytes(ctx context.Context) int64 {
 	const most = 1 << 50
-	plan, _ := t.explain(ctx, &statement{}, "SELECT * FROM "+t.from) // the reader reports an error that concerns the job
+	// Ignore errors. If one matters for the job, the reader reports it.
+	plan, _ := t.explain(ctx, &statement{}, "SELECT * FROM "+t.from)
 	found := plannedSize.FindStringSubmatch(plan)
 	if found == nil {
 		return 0

@@ -20,27 +20,30 @@ import (
 
 const (
 	numericOID, moneyOID = pgtype.NumericOID, 790
-	// epochDays is PostgreSQL's day 0, the first of 2000, in days since 1970.
+	// epochDays is PostgreSQL's epoch, 2000-01-01, in days since 1970.
 	epochDays     = 10_957
 	secondsPerDay = 24 * 60 * 60
 	// maxDigits is the precision of DuckDB's widest DECIMAL.
 	maxDigits = 38
 )
 
-// kind says how the values of a type are read. Their binary forms are those of PostgreSQL's send functions.
+// kind says how the values of a type are read. The values arrive in the binary format of PostgreSQL's send
+// functions.
 type kind struct {
-	typ  string // in DuckDB
-	size int    // of each value, in bytes; 0 if it varies
+	typ  string // the type in DuckDB
+	size int    // the size of each value, in bytes; 0 if it varies
 	add  func(to array.Builder, value []byte) error
 	// cast is the type to which the database converts the values; empty for none.
 	cast string
-	// parameter is the type of the constants with which the database may compare the values; 0 if it may not.
+	// parameter is the type of the constants in a filter that is pushed down to the database. It is 0 if filters
+	// on this type can't be pushed down.
 	parameter uint32
-	// literal converts the value of a workpb.Condition to such a constant. It fails for one that PostgreSQL lacks.
+	// literal converts the value of a workpb.Condition to a constant of that type. It fails if PostgreSQL can't
+	// represent the value.
 	literal func(value string) (_ string, ok bool)
 }
 
-// asText is for all types without a kind of their own.
+// asText is the kind of all types that have no kind of their own.
 var asText = kind{typ: "VARCHAR", add: addText, cast: "text"}
 
 var kinds = map[uint32]*kind{
@@ -94,15 +97,15 @@ var kinds = map[uint32]*kind{
 type storedType struct {
 	Name       string
 	Element    uint32 // the type's OID; for an array, that of its elements
-	Modifier   int32  // for money, that of a numeric which holds it
-	Dimensions int    // that the table declares; 0 unless the type is an array
+	Modifier   int32  // for money, the modifier of a numeric that can hold it
+	Dimensions int    // as declared by the table; 0 unless the type is an array
 }
 
 // column is a column of a Table.
 type column struct {
 	storedType
 	*kind
-	name, stored string // in the job, and in the database
+	name, stored string // the column's name in the job, and in the database
 }
 
 func newColumn(name, stored string, t storedType) *column {
@@ -124,7 +127,7 @@ func (c *column) typ() string { return c.kind.typ + strings.Repeat("[]", c.Dimen
 // selected returns the column's SQL in a SELECT, and the wire format in which its values arrive.
 func (c *column) selected() (sql string, format int16) {
 	switch {
-	case c.kind == &asText && c.Dimensions == 0: // as psql shows them
+	case c.kind == &asText && c.Dimensions == 0: // use the text format, as psql does
 		return quote(c.stored), pgtype.TextFormatCode
 	case c.cast == "":
 		return quote(c.stored), pgtype.BinaryFormatCode
@@ -155,8 +158,8 @@ func (k *kind) appendElement(to array.Builder, value []byte) error {
 	return k.add(to, value)
 }
 
-// appendArray reads the number of dimensions, two unused numbers, the length and the first index of each dimension,
-// and then the elements.
+// appendArray decodes an array value. The value holds the number of dimensions, two unused numbers, the length and
+// the first index of each dimension, and then the elements.
 func (c *column) appendArray(to *array.ListBuilder, value []byte) error {
 	const header = 12
 	if len(value) < header {
@@ -210,7 +213,8 @@ func addText(to array.Builder, v []byte) error {
 	return nil
 }
 
-// Both systems have the greatest integer for infinity. For -infinity, PostgreSQL has the least, and DuckDB the next one.
+// Both systems represent infinity as the largest integer. For -infinity, PostgreSQL uses the smallest integer, and
+// DuckDB the second smallest.
 
 func addDate(to array.Builder, v []byte) error {
 	days := max(int32Of(v), -math.MaxInt32)
@@ -244,8 +248,8 @@ func addInterval(to array.Builder, v []byte) error {
 	return nil
 }
 
-// decimalAdder returns the add of a DECIMAL. A numeric is four numbers of 16 bits (its length, the exponent of its
-// first digit, its sign and its scale), and then its digits, all in base 10,000.
+// decimalAdder returns the kind.add function for a DECIMAL. A binary numeric consists of four 16-bit numbers (its
+// length, the exponent of its first digit, its sign and its scale), followed by its digits in base 10,000.
 func decimalAdder(precision, scale int) func(array.Builder, []byte) error {
 	const header, positive, negative = 8, 0, 0x4000
 	return func(to array.Builder, v []byte) error {
@@ -257,7 +261,7 @@ func decimalAdder(precision, scale int) func(array.Builder, []byte) error {
 			return errors.New("NaN, which no DECIMAL holds")
 		}
 		var sum decimal128.Num
-		exponent := 4*int(int16(binary.BigEndian.Uint16(v[2:]))) + scale // of ten, for the next digit
+		exponent := 4*int(int16(binary.BigEndian.Uint16(v[2:]))) + scale // the power of ten of the next digit
 		for v = v[header:]; len(v) > 0; v, exponent = v[2:], exponent-4 {
 			digit, shift := uint64(binary.BigEndian.Uint16(v)), exponent
 			for ; shift < 0 && digit%10 == 0; shift++ {
@@ -294,7 +298,8 @@ func date(value string) (string, bool) {
 	return moment(time.Unix(days*secondsPerDay, 0), time.DateOnly, err)
 }
 
-// timestamp ends in an offset, which a timestamp without a zone ignores.
+// timestamp formats microseconds since 1970 as a literal. The literal ends in a UTC offset, which PostgreSQL
+// ignores for a timestamp without a zone.
 func timestamp(value string) (string, bool) {
 	micros, err := strconv.ParseInt(value, 10, 64)
 	return moment(time.UnixMicro(micros), "2006-01-02 15:04:05.000000+00", err)

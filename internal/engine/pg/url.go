@@ -46,8 +46,9 @@ func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, e
 	return config, applyRules(rules, config, reads)
 }
 
-// applyRules checks every host that the driver may try, and gives them their common password and their certificates.
-// It drops the tries that would send the password without TLS, unless the operator allows them.
+// applyRules checks every host that the driver may try, and sets the hosts' common password and their
+// certificates. It drops the connection attempts that would send the password without TLS, unless the operator
+// allows them.
 func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error {
 	var first string
 	var tries []*pgconn.FallbackConfig
@@ -65,7 +66,7 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error 
 			return err
 		}
 		password, _ := access.Password(true)
-		if password == "" && !access.HasCertificates() { // The certificate in PGSSLCERT is a credential too.
+		if password == "" && !access.HasCertificates() { // the certificate in PGSSLCERT is a credential too, so don't use it
 			config.SSLCertMode = "disable"
 		}
 		if i == 0 {

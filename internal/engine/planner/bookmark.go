@@ -21,7 +21,8 @@ import (
 
 func (p *planner) usesBookmark() bool { return p.spec.GetIncremental() || p.streamHasBookmark() }
 
-// realSpec returns the job as its user has written it, also in a dry run.
+// realSpec returns the job as the user wrote it. In a dry run, that is the job before it was changed to print its
+// commands.
 func (p *planner) realSpec() *pb.JobSpec { return cmp.Or(p.deps.DryRunOf, p.job.GetSpec()) }
 
 func (p *planner) bookmarks() sink.Bookmarks {
@@ -56,7 +57,8 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 	return p.checkMode()
 }
 
-// draftBookmark stores the job's changes to its bookmark, and lets the commit read those of the stages.
+// draftBookmark stores the planner's changes to the job's bookmark. It also makes the commit stage read the
+// changes that other stages produce.
 func (p *planner) draftBookmark(ctx context.Context) error {
 	if p.bookmark == nil {
 		return nil
@@ -92,8 +94,8 @@ func (p *planner) commitNow(ctx context.Context) error {
 
 var errNothingNew = errors.New("nothing is new")
 
-// nothingNew returns the error that ends the planning of a job without new input. Where completes the note, as in
-// "in 12 files".
+// nothingNew returns the error that ends the planning of a job without new input. The argument where completes the
+// note, as in "in 12 files".
 func (p *planner) nothingNew(where string) error {
 	if p.bookmark.StartsOver {
 		return processor.Fatal("there is nothing to read %s, so --overwrite would only delete: check the input", where)
@@ -106,11 +108,12 @@ func (p *planner) nothingNew(where string) error {
 	return errNothingNew
 }
 
-// createFolder gives the next step of a pipeline its input folder before there are any rows.
+// createFolder creates the output folder even though there are no rows yet, so that a later job can use it as its
+// input.
 func (p *planner) createFolder() {
 	to, changesNothing := p.spec.GetSink().GetFiles(), p.planOnly || p.deps.DryRun
 	if to != nil && !location.IsURL(to.GetFolder()) && !changesNothing {
-		_ = p.deps.Roots.MkdirAll(to.GetFolder()) // the first run with rows reports the error
+		_ = p.deps.Roots.MkdirAll(to.GetFolder()) // on failure, the first run with rows reports the error
 	}
 }
 
@@ -126,7 +129,7 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 		p.createFolder()
 	}
 	d.Committed = true
-	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is) // an idle run says one line
+	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is) // an idle run should print just one line
 	if kept := d.Head.GetKeptJobs(); len(kept) > 0 {
 		p.addNote(note.RecordsWait.New("job", lastOf(kept).GetJobId()))
 	}

@@ -22,28 +22,30 @@ import (
 type output struct {
 	// bytes is the estimated size.
 	bytes int64
-	// text is the format in which programs get the records; unspecified if they never were text.
+	// text is the format in which programs get the records. It is unspecified if the records were never text.
 	text pb.Format
 	// columns are nil until the output is kept.
 	columns []*workpb.Column
-	// oneBatch means that one batch makes all records. SpreadAnswer is as in builder.
+	// oneBatch means that a single batch produces all records. The field spreadAnswer has the same meaning as in
+	// builder.
 	oneBatch, spreadAnswer bool
 }
 
 // storedName returns the name of a stage's stored table.
 func (n *node) storedName() string { return cmp.Or(n.stage.GetName(), "__stage "+n.name) }
 
-// asTable stands for the readers of a kept output. Like a query, they need records in their true types.
+// asTable is a dummy stage that represents the readers of a kept output. Like a query, those readers need records
+// in their true types.
 var asTable = &pb.Stage{Processor: &pb.Stage_Sql{Sql: sql.Table}}
 
-// The result of a merge in one batch is guessed to be mergeShrinks times smaller than its input, and at
-// most mergedBytes.
+// The result of a single-batch merge is estimated at 1/mergeShrinks of its input's size, and at most mergedBytes.
 const (
 	mergeShrinks = 10
 	mergedBytes  = 1 << 20
 )
 
-// addNodes adds a list of stages. After is the reader of the last one; nil for the sink.
+// addNodes adds a list of stages. The argument after is the stage that reads the last one, or nil if the sink
+// does.
 func (b *builder) addNodes(ctx context.Context, nodes []*node, after *pb.Stage) error {
 	for i, n := range nodes {
 		next := after
@@ -66,7 +68,7 @@ func (b *builder) addNodes(ctx context.Context, nodes []*node, after *pb.Stage) 
 	return nil
 }
 
-// addNode adds the steps of one of the user's stages. Next is the reader of its output.
+// addNode adds the steps of one of the user's stages. The argument next is the stage that reads its output.
 func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err error) {
 	if err := b.cover(n); err != nil {
 		return err
@@ -88,7 +90,8 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 			return err
 		}
 	}
-	if n.stage.GetSql() == "" && !jobspec.KeepsRecords(n.stage.GetPythonOptions()) { // it replaces all values
+	// Such a stage replaces all values, so no column passes through.
+	if n.stage.GetSql() == "" && !jobspec.KeepsRecords(n.stage.GetPythonOptions()) {
 		b.passages, b.passageSteps = nil, nil
 	}
 	switch s := n.stage; {
@@ -131,7 +134,7 @@ func (b *builder) sizeOf(n *node) int64 {
 	return estimate(b.plan.GetFragments())
 }
 
-// turnTo makes the flow the output of in, as the stage of reader needs it.
+// turnTo makes the output of the node in the current flow, in the form that the node reader needs.
 func (b *builder) turnTo(ctx context.Context, in, reader *node) error {
 	switch last := b.last; {
 	case last.columns != nil: // it is already kept
@@ -148,7 +151,7 @@ func (b *builder) turnTo(ctx context.Context, in, reader *node) error {
 	return b.branch(ctx, in, reader.stage)
 }
 
-// branch begins a stage that reads the source, a table or a kept output. Reader is nil for the sink.
+// branch begins a stage that reads the source, a table or a kept output. The argument reader is nil for the sink.
 func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error {
 	text := in.text
 	switch {
@@ -187,8 +190,8 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 	return nil
 }
 
-// copyAll adds a query that passes on all records: for other queries if carry is set, and otherwise
-// for programs, functions and the sink.
+// copyAll adds a query that passes on all records unchanged. If carry is set, the records are meant for other
+// queries. Otherwise they are meant for programs, functions or the sink.
 func (b *builder) copyAll(carry bool) (err error) {
 	step := &workpb.SqlStep{Columns: b.flow.columns, Query: sql.Table, Result: b.flow.columns}
 	seen := step.Result

@@ -16,24 +16,24 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A function's records may be slow, so its batches must be able to begin and end at any record. That
-// holds if the function reads the source directly. Otherwise its input is stored, and a new stage has
-// those records as its positions.
+// A function may take a long time for each record, so its batches must be able to begin and end at any record.
+// They can if the function reads the source directly. Otherwise the function's input is stored, and a new stage
+// uses those records as its positions.
 
 // caller describes a step that calls the user's code.
 type caller struct {
-	// records is the number of records in a call; 0 for one, or for a whole batch.
+	// records is the number of records in a call. It is 0 if a call gets a single record, or a whole batch.
 	records uint32
 	// wholeBatch means that the step can't end a batch early.
 	wholeBatch bool
-	// shared and timed are as in workpb.Calls.
+	// shared and timed have the same meaning as in workpb.Calls.
 	shared, timed bool
-	// program means that each call is a run of a program. It gets a stage of calls to itself.
+	// program means that each call runs a program. Such a step doesn't share its stage with other calls.
 	program bool
 	// numbered means that a record's position must be the number of records before it, however large the
 	// source is. Blank lines, comments and unreadable records count.
 	numbered bool
-	// oneCall is as in workpb.Calls.
+	// oneCall has the same meaning as in workpb.Calls.
 	oneCall bool
 }
 
@@ -68,8 +68,8 @@ func (b *builder) prepareCalls(how caller) error {
 	return nil
 }
 
-// readsSourceDirectly reports whether the next step gets the source's own records, each of which has a
-// position that a worker can find.
+// readsSourceDirectly reports whether the next step gets the source's own records, and a worker can find each
+// record by its position.
 func (b *builder) readsSourceDirectly() bool {
 	if b.input != b.graph.source || !scansInput(b.current) || b.plan.GetDocuments() {
 		return false
@@ -88,7 +88,8 @@ func (b *builder) readsSourceDirectly() bool {
 	})
 }
 
-// joinsCalls reports whether a step shares the leases of the function before it, which saves storing its input.
+// joinsCalls reports whether a step can run in the same leases as the function before it. The step's input then
+// need not be stored.
 func (b *builder) joinsCalls(how caller) bool {
 	first := b.current.GetCalls()
 	if first == nil || b.isOneBatch() || how.program || !b.admitsNeeds() {
@@ -98,8 +99,9 @@ func (b *builder) joinsCalls(how caller) bool {
 	return sameKind && b.admitsLimits() && !b.wantsOwnLeases(how)
 }
 
-// wantsOwnLeases reports whether a Python function is better off as the next stage of a pipeline. It then gets full
-// calls, holds no GPU or cores for the earlier steps, and shares no failure with a paid call.
+// wantsOwnLeases reports whether a Python function should run as a separate stage of a pipeline. A separate stage
+// fills its calls completely, and holds no GPU or cores while the earlier steps run. Also, a failure in one stage
+// doesn't repeat the paid calls of the other.
 func (b *builder) wantsOwnLeases(how caller) bool {
 	s, sum := b.last.stage, needs.Of(b.current)
 	if s.GetPython() == "" || sum.Warm == 0 {
@@ -114,8 +116,9 @@ func (b *builder) wantsOwnLeases(how caller) bool {
 	return mayBePaid || hasNeeds || how.records > 1
 }
 
-// storesResults reports whether a step of the current stage makes its results by a Python call for each record. A new
-// column of files doesn't count, because storing it would read the content of each file.
+// storesResults reports whether a step of the current stage computes its results with one Python call per record.
+// A step that adds a column to the format files doesn't count, because storing its results would read the content
+// of each file.
 func (b *builder) storesResults(step *workpb.Step) bool {
 	options := step.GetPython().GetOptions()
 	if step.GetPython() == nil || options.GetBatches() || options.GetFilter() {
@@ -124,14 +127,15 @@ func (b *builder) storesResults(step *workpb.Step) bool {
 	return options.GetColumn() == "" || !scansInput(b.current) || b.plan.GetFormat() != pb.Format_FORMAT_FILES
 }
 
-// hasRate reports whether a step of the current stage has a rate.
+// hasRate reports whether a step of the current stage has a rate limit.
 func (b *builder) hasRate() bool { return b.limits().OfBatches(b.current).GetRate() != nil }
 
-// manyShards is how many WebDataset shards keep the slots busy as whole batches. A function then reads them itself,
-// because a copy of their samples may fit no disk.
+// manyShards is the number of WebDataset shards that keeps all slots busy with one shard per batch. From this
+// number on, a function reads the shards directly, because a stored copy of their samples might not fit on any
+// disk.
 const manyShards = 32
 
-// mayStoreInput reports whether a new stage may read the flow.
+// mayStoreInput reports whether the flow may be stored as the input of a new stage.
 func (b *builder) mayStoreInput(how caller) bool {
 	switch {
 	case b.flow.kind() != workpb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !duckdb.Built:
@@ -175,7 +179,7 @@ func (b *builder) forwarded() *workpb.Read {
 	return &workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
 }
 
-// batchesPerThread is how many batches with a query may share a core of one machine.
+// batchesPerThread is the maximum number of concurrent query batches per core on one machine.
 const batchesPerThread = 4
 
 // isCrowded reports whether a machine may run far more batches of the current stage than it has cores.
@@ -187,8 +191,8 @@ func (b *builder) isCrowded() bool {
 	return b.current.GetCalls().GetShared() || usersCode && manySlots
 }
 
-// leaveCrowdedStage begins a new stage after a crowded one. Each of its batches would otherwise need its
-// own instance of DuckDB, or write its own file.
+// leaveCrowdedStage begins a new stage if the current one is crowded. Otherwise each of the many concurrent
+// batches would need its own instance of DuckDB, or write its own file.
 func (b *builder) leaveCrowdedStage() {
 	keepsBatches := b.isOneBatch() || b.keepsItems() || b.spec.GetFollow() != nil
 	if b.isCrowded() && !keepsBatches && len(b.flow.columns) > 0 {
@@ -202,11 +206,11 @@ func mayEndEarly(stage *workpb.StagePlan) bool {
 	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// limitCalls ends a function's calls when the query after it has enough records, although the columns of
-// those records are unknown.
+// limitCalls makes a function's calls stop once the following query has enough records for its LIMIT. It handles
+// the case in which the columns of those records are unknown.
 func (b *builder) limitCalls(d *derive.Derivation) {
 	switch {
-	case b.flow.framed != nil && d.Limited: // its stage counts lines, and a record may have several
+	case b.flow.framed != nil && d.Limited: // the stage counts lines, but a record may span several lines
 		b.addNote(note.LimitWaits.New())
 	case b.current.GetCalls() == nil && !runsRowByRow(b.current), !mayEndEarly(b.current):
 	case d.FirstRecords != nil:
@@ -216,8 +220,9 @@ func (b *builder) limitCalls(d *derive.Derivation) {
 	}
 }
 
-// Text of up to countedBytes is counted during planning, which takes milliseconds. Calls of a fixed size
-// are worth a longer count, because batches in bytes would each end with a smaller call.
+// The planner counts the records of a text of up to countedBytes, which takes milliseconds. For calls with a fixed
+// number of records, it counts up to countedBytesForSize. Without a count, batches are cut by bytes, and each
+// would end with an undersized call.
 const countedBytes, countedBytesForSize = 4 << 20, 64 << 20
 
 // measureCalls prepares the source's text for the stages that call the user's code on it.
@@ -240,7 +245,7 @@ func (b *builder) measureCalls(ctx context.Context) error {
 	}
 	if b.numbered {
 		exact = math.MaxInt64
-	} else if b.assumesObjects() { // a count would open them all
+	} else if b.assumesObjects() { // counting would open all objects
 		exact = 0
 	}
 	perRecord, err := b.reader().Number(ctx, fragments, exact)
@@ -248,7 +253,8 @@ func (b *builder) measureCalls(ctx context.Context) error {
 		calls.Positions *= perRecord
 	}
 	if b.numbered && slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() > 0 }) {
-		b.plan.Fragments = slices.DeleteFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() == 0 }) // each would have a position
+		// Drop the empty files, because each of them would take up a position.
+		b.plan.Fragments = slices.DeleteFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() == 0 })
 	}
 	return err
 }

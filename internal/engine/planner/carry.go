@@ -14,21 +14,22 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// coverage says how much of an incremental job's input a node's records stand for. A stage may do anything
-// with records that are complete. It may read new records only if it is known to treat each record or batch alone,
-// or if its state is carried.
+// coverage says how much of an incremental job's input a node's records represent. A stage may do anything with
+// records that represent all input. It may read records from only the new input in two cases: it is known to
+// process each record or batch independently, or its state is carried from run to run.
 type coverage int
 
 const (
 	// noInput is for tables, for stages over tables alone, and for all nodes of a job that isn't incremental.
 	noInput coverage = iota
-	// newInput records are added to those of earlier runs.
+	// newInput records come from this run's input, and are added to the records of earlier runs.
 	newInput
-	// allInput records are made of totals, and replace those of earlier runs.
+	// allInput records are computed from totals, and replace the records of earlier runs.
 	allInput
 )
 
-// cover finds a stage's coverage from the nodes that it reads. New records become the stage's input, whatever their size.
+// cover determines a stage's coverage from the nodes that it reads. The node with the new records becomes the
+// stage's input, even if it is not the largest.
 func (b *builder) cover(n *node) error {
 	if b.increment == nil {
 		return nil
@@ -47,7 +48,7 @@ func (b *builder) cover(n *node) error {
 	if !slices.ContainsFunc(ofInput, func(read *node) bool { return read.covers == newInput }) {
 		return nil
 	}
-	function, _ := b.function(n.stage.GetFunction()) // other stages have none
+	function, _ := b.function(n.stage.GetFunction()) // zero for a stage without a Go function
 	switch {
 	case len(ofInput) > 1:
 		return combinesRuns(n, "it reads the input more than once")
@@ -93,7 +94,8 @@ func (b *builder) addIncremental(ctx context.Context, d *derive.Derivation) erro
 	return b.addCarried(ctx, d, c)
 }
 
-// ignoresOrder reports whether the current stage's records go to a table without a key. With a key, the last row wins.
+// ignoresOrder reports whether the order of the current stage's records is irrelevant, because they go to a
+// PostgreSQL table without a key. With a key, order matters: the last row wins.
 func (b *builder) ignoresOrder() bool {
 	return b.next == nil && b.spec.GetSink().GetPostgres() != nil && len(b.tableKey()) == 0
 }
@@ -105,8 +107,8 @@ func (p *planner) tableKey() []string {
 	return nil
 }
 
-// addCarried adds a query's partials, and a stage that joins them with the state of earlier runs. Two stages read
-// that one: the first stores the next state, and the second gives the answer.
+// addCarried adds a query's partials, and a stage that combines them with the state of earlier runs. Two more
+// stages read the combined result: the first stores the next state, and the second computes the answer.
 func (b *builder) addCarried(ctx context.Context, d *derive.Derivation, c *derive.Carried) error {
 	part := fmt.Sprint(carriedPart, len(b.carried)+1)
 	earlier, err := b.continueState(ctx, d, c)
@@ -143,7 +145,7 @@ func (b *builder) addCarried(ctx context.Context, d *derive.Derivation, c *deriv
 	return b.answer(c.Merge, c.Columns, d, protocol.OneBatchLabel+"the combined results give the answer")
 }
 
-// collecting returns a stage without steps that reads all outputs of another in one batch.
+// collecting returns a stage without steps that reads all outputs of the given stage in one batch.
 func collecting(stage uint32) *workpb.StagePlan {
 	return &workpb.StagePlan{
 		Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},

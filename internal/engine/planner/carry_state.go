@@ -20,7 +20,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// carriedPart is the part of a bookmark that describes the carried queries. With a query's number, it has its state.
+// carriedPart is the part of a bookmark that describes the carried queries. The state of each query is in a part
+// with this name plus the query's number.
 const carriedPart = "carried"
 
 // carriesEntry is the entry of a definition that says what the runs carry. It is absent until a run has read input.
@@ -54,7 +55,7 @@ func (b *builder) continueState(ctx context.Context, d *derive.Derivation, c *de
 	switch earlier := all[len(b.carried)-1]; {
 	case b.changedQuery && b.bookmark.GetRetry():
 		return nil, processor.Fatal("a later run has changed the query, so this job can't add to its result: put the records into a new input file")
-	case b.changedQuery && earlier.GetDigest() != now.GetDigest(): // a digest also changes with types and paths
+	case b.changedQuery && earlier.GetDigest() != now.GetDigest(): // check both, because types and paths also change the digest
 		return nil, carriedDiffers(otherQuery)
 	case earlier.GetTimeZone() != "" && earlier.GetTimeZone() != b.timeZone():
 		return nil, carriedDiffers("earlier runs had --time-zone %s, and this one has %s", earlier.GetTimeZone(), b.timeZone())
@@ -67,14 +68,15 @@ func (p *planner) timeZone() string {
 	return strings.TrimPrefix(cmp.Or(p.spec.GetTimeZone(), "UTC"), "Etc/")
 }
 
-// describeState describes the state of the current stage's query. Typed is as in derive.Dependence.
+// describeState describes the state of the current stage's query. The result typed has the same meaning as in
+// derive.Dependence.
 func (b *builder) describeState(ctx context.Context, d *derive.Derivation, c *derive.Carried) (_ *bookmarkpb.CarriedQuery, typed []string, _ error) {
 	on, stages := &derive.Dependence{}, []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.Source}}}
 	err := on.Add(ctx, b.queries, c.Source, d.BatchColumns, bound.Copied)
 	for _, n := range b.last.ancestors() {
 		stages = append(stages, proto.CloneOf(n.stage))
 		keepDefinition(lastOf(stages))
-		if query := n.derived; query != nil && n.covers == newInput { // the next query answers for the copied columns
+		if query := n.derived; query != nil && n.covers == newInput { // only computed columns: the next query accounts for the copied ones
 			err = cmp.Or(err, on.Add(ctx, b.queries, query.Whole, query.BatchColumns, bound.Computed))
 		}
 	}
@@ -101,8 +103,8 @@ func (n *node) ancestors() []*node {
 	return all[1:]
 }
 
-// checkStateTypes allows two changes between runs: numbers may get a wider type if only their values count, and a
-// column that had no value may get any type.
+// checkStateTypes checks that the state's types match those of earlier runs. It allows two changes. A number may
+// get a wider type if the result doesn't depend on its type. A column that had no values may get any type.
 func (b *builder) checkStateTypes(earlier, now *bookmarkpb.CarriedQuery, typed []string) error {
 	if old, names := format.NamesOf(earlier.GetInputs()), format.NamesOf(now.GetInputs()); !slices.EqualFunc(old, names, sqlname.Equal) {
 		return carriedDiffers("earlier runs used the columns %.300q, and this one uses %.300q", strings.Join(old, ", "), strings.Join(names, ", "))
@@ -123,7 +125,7 @@ func (b *builder) checkStateTypes(earlier, now *bookmarkpb.CarriedQuery, typed [
 	}
 	for i, c := range now.GetState() {
 		old := earlier.GetState()[i].GetType()
-		mayBeTableKey := derive.IsKey(c) && len(b.tableKey()) > 0 // as text, 1.0 is another key than 1
+		mayBeTableKey := derive.IsKey(c) && len(b.tableKey()) > 0 // as text, 1.0 and 1 are different keys
 		if converts := wasEmpty || derive.Widens(old, c.GetType()) && !mayBeTableKey; old != c.GetType() && !converts {
 			return carriedDiffers("they have a value as %.60s, and this job computes it as %.60s", old, c.GetType())
 		}
@@ -158,5 +160,5 @@ func (b *builder) draftCarried() error {
 	if !d.ReplacesResult {
 		return nil
 	}
-	return cmp.Or(b.checkTimeZone(), b.checkTotalsSink(b.spec.GetSink())) // another zone counts as a changed query
+	return cmp.Or(b.checkTimeZone(), b.checkTotalsSink(b.spec.GetSink())) // a different time zone counts as a changed query
 }

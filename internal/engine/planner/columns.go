@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// typeColumns finds the source's columns and their types, once. Text needs no DuckDB for that.
+// typeColumns finds the source's columns and their types, once. For text, it doesn't need DuckDB.
 func (p *planner) typeColumns(ctx context.Context) (err error) {
 	if p.columns != nil {
 		return nil
@@ -123,9 +123,10 @@ func mayRound(from, to string) bool {
 	return false
 }
 
-// describeParquet lets DuckDB read one file of each shape, unless its answer is known.
+// describeParquet returns the columns of Parquet files. It has DuckDB read one file of each shape, unless the
+// columns are already known.
 func (p *planner) describeParquet(ctx context.Context) ([]*workpb.Column, error) {
-	if p.deps.Warm != nil { // the planner's instance can't read the files
+	if p.deps.Warm != nil { // the batches need a new instance: the planner's can't read the files
 		p.deps.Warm()
 	}
 	if shapes := p.sniffed.Shapes; len(shapes) == 1 && shapes[0].Plain {
@@ -138,7 +139,8 @@ func (p *planner) describeParquet(ctx context.Context) ([]*workpb.Column, error)
 	return columns, cmp.Or(err, p.checkUniqueNames(columns))
 }
 
-// checkUniqueNames refuses a column that DuckDB has renamed. It would be NULL if the files differ.
+// checkUniqueNames refuses a column that DuckDB has renamed because its name is not unique. If the files have
+// different columns, that column would be read as NULL.
 func (p *planner) checkUniqueNames(columns []*workpb.Column) error {
 	for _, c := range columns {
 		if p.plan.GetMixed() && format.Find(p.sniffed.Columns, c.GetName()) == nil {
@@ -148,7 +150,8 @@ func (p *planner) checkUniqueNames(columns []*workpb.Column) error {
 	return nil
 }
 
-// recorded returns a type that Millrace has recorded in the files; "" unless all have the same.
+// recorded returns a type that Millrace has recorded in the files. It returns "" unless all files record the same
+// type.
 func (p *planner) recorded(typeIn func(*source.Shape) string) (typ string) {
 	for i, shape := range p.sniffed.Shapes {
 		if i > 0 && typeIn(shape) != typ {
@@ -159,7 +162,8 @@ func (p *planner) recorded(typeIn func(*source.Shape) string) (typ string) {
 	return typ
 }
 
-// noteLosses notes what the result loses of the Parquet or Arrow files of the source and the tables.
+// noteLosses adds notes about information in the Parquet or Arrow inputs that the result will lose. It covers the
+// source and the tables.
 func (b *builder) noteLosses(result pb.Format) {
 	inputs := []*planner{b.planner}
 	for _, t := range b.tables {
@@ -182,7 +186,7 @@ func (b *builder) noteLosses(result pb.Format) {
 	}
 }
 
-// noteLost notes what a job in a time zone loses of some columns.
+// noteLost adds a note for each of the given columns that loses information in a job with the given time zone.
 func (p *planner) noteLost(columns []string, zone string) {
 	for _, name := range columns {
 		if lost := lossOf(p.sniffed.Shapes, name, zone); lost != "" {
@@ -201,7 +205,8 @@ func (p *planner) noteRetyped() {
 	}
 }
 
-// lossOf says what a job in a time zone loses of a column; "" if nothing.
+// lossOf describes the information that a column loses in a job with the given time zone. It returns "" if nothing
+// is lost.
 func lossOf(shapes []*source.Shape, name, zone string) string {
 	for _, shape := range shapes {
 		if lost := shape.Losses[name]; lost != "" {
@@ -253,13 +258,13 @@ func (p *planner) readJSON(ctx context.Context) error {
 		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", p.nameOf(starts[0].fragment), err)
 	}
 	p.adopt(columns)
-	for _, c := range p.plan.GetColumns() { // Only streams need Empty: see checksMembers for other jobs.
+	for _, c := range p.plan.GetColumns() { // only streams need Empty; for other jobs, see checksMembers
 		c.Empty = c.GetEmpty() && p.spec.GetFollow() != nil
 	}
 	return nil
 }
 
-// adopt makes detected columns those of the plan.
+// adopt sets the plan's columns to the detected columns.
 func (p *planner) adopt(columns []reader.Column) {
 	p.plan.Columns, p.detected = guessedColumns(columns), map[*workpb.Column]*reader.Column{}
 	for i, c := range p.plan.Columns {
@@ -282,8 +287,8 @@ func guessedColumns(columns []reader.Column) []*workpb.Column {
 	return list
 }
 
-// retype replaces detected types with the job's declared types. A column without one takes its
-// type from the job that this job replaces.
+// retype replaces detected types with the job's declared types. If this job replaces another, a column without a
+// declared type keeps its type from that job.
 func (p *planner) retype(ctx context.Context) error {
 	if p.before.GetFormat() == p.plan.GetFormat() {
 		p.keepFields()
@@ -309,7 +314,7 @@ func (p *planner) retype(ctx context.Context) error {
 		case i >= 0:
 			p.declare(p.plan.Columns[i], c.GetType())
 		case p.defaults.GetTypes() == p.spec.GetSource().GetTypes(): // the column may be another table's
-		case p.plan.GetFormat() == pb.Format_FORMAT_JSON, p.followsHeaders(): // records may have it later
+		case p.plan.GetFormat() == pb.Format_FORMAT_JSON, p.followsHeaders(): // later records may have the column
 			p.plan.Columns = append(p.plan.Columns, c)
 		default:
 			return processor.Fatal("source.types: there is no column %s", c.GetName())
@@ -318,7 +323,7 @@ func (p *planner) retype(ctx context.Context) error {
 	return err
 }
 
-// keepText declares the columns that are still guessed as text, if the job has all_text.
+// keepText changes all columns with guessed types to text, if the job has all_text.
 func (p *planner) keepText() error {
 	if !p.spec.GetSource().GetAllText() {
 		return nil
@@ -334,8 +339,8 @@ func (p *planner) keepText() error {
 	return nil
 }
 
-// declare gives a detected column the job's type. Times keep the format that the sample showed, or
-// else have the job's.
+// declare gives a detected column the type that the job declares. A time column keeps the format that the sample
+// showed, or else gets the job's format.
 func (p *planner) declare(c *workpb.Column, typ string) {
 	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
 	switch csv := p.spec.GetSource().GetCsv(); {

@@ -11,9 +11,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In the format files, the column content leaves the plan if the source's only reader doesn't use it.
+// With the format "files", the column "content" is removed from the plan if the source's only reader doesn't use
+// it.
 
-// mayDropContent reports whether the next step is the only reader of a source in the format files.
+// mayDropContent reports whether the source has the format "files", and the next step is its only reader.
 func (b *builder) mayDropContent() bool {
 	return b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES && b.graph.source.readers == 1
 }
@@ -22,8 +23,8 @@ func withoutContent(columns []*workpb.Column) []*workpb.Column {
 	return slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool { return c.GetName() == source.Content })
 }
 
-// listed returns the columns path and size of the format files; nil for other formats.
-// A condition on them leaves files out.
+// listed returns the columns "path" and "size" if the format is "files", and nil otherwise. A condition on these
+// columns can skip files.
 func (p *planner) listed() []*workpb.Column {
 	if p.plan.GetFormat() != pb.Format_FORMAT_FILES {
 		return nil

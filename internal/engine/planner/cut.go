@@ -25,8 +25,8 @@ func (p *planner) cut() *workpb.Cut {
 	return cut
 }
 
-// settleCut gives whole files to code that sees batch boundaries, unless the job sets a batch size. It
-// explains a cut that the job has not asked for.
+// settleCut finalizes how a stage's input is cut. Code whose result depends on batch boundaries gets whole files,
+// unless the job sets a batch size. If the cut differs from what the job asked for, the stage's reason says why.
 func (b *builder) settleCut(stage *workpb.StagePlan) {
 	cut, fragments, reason := stage.GetCut(), b.plan.GetFragments(), ""
 	cut.Seen = b.bounds != boundsHidden
@@ -49,7 +49,7 @@ func (b *builder) settleCut(stage *workpb.StagePlan) {
 	stage.Reason = join(reason, stage.GetReason())
 }
 
-// keepsBatchesWhole reports whether a batch of the source that ended early would change the result.
+// keepsBatchesWhole reports whether ending a batch of the source early would change the result.
 func (b *builder) keepsBatchesWhole() bool {
 	filePerInput := jobspec.HasFilePerInput(b.spec)
 	return b.bounds == boundsMatter || filePerInput && b.plan.GetFormat() != pb.Format_FORMAT_FILES

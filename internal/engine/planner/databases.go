@@ -21,9 +21,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Each reading of a PostgreSQL table sees another snapshot, so exactly one batch reads it. If a query over that table
-// alone is its only reader, the query runs in this batch. Otherwise the batch copies the rows, and later stages
-// divide the copy.
+// Each read of a PostgreSQL table would see a different snapshot, so exactly one batch reads the table. If the
+// table's only reader is a query that reads nothing else, the query runs in that batch. Otherwise the batch copies
+// the rows, and later stages divide the copy.
 
 // listDatabase is listTables for a table in PostgreSQL.
 func (p *planner) listDatabase(ctx context.Context, t *workpb.Table) error {
@@ -60,10 +60,11 @@ func (p *planner) readDatabase(ctx context.Context) (err error) {
 	return err
 }
 
-// wantedRows returns the part of the plan that says what is read of the source's PostgreSQL table.
+// wantedRows returns the part of the plan that says which rows and columns to read from the source's PostgreSQL
+// table.
 func (p *planner) wantedRows() *workpb.PostgresRead { return p.plan.GetFragments()[0].GetPostgres() }
 
-// checkDatabaseOptions refuses a job that takes a table for files.
+// checkDatabaseOptions refuses options that make sense only for files, if the source is a PostgreSQL table.
 func (p *planner) checkDatabaseOptions() error {
 	switch src := p.spec.GetSource(); {
 	case src.GetFormat() != pb.Format_FORMAT_UNSPECIFIED, src.GetCompression() != pb.Compression_COMPRESSION_UNSPECIFIED, src.GetFilename():
@@ -118,7 +119,8 @@ func (b *builder) queriesDirectly() bool {
 	return b.hasOneReader() && readsOnlySource && !needsBatches
 }
 
-// copiesDatabase reports whether a query gives the source's PostgreSQL table as it is, so that it needs no DuckDB.
+// copiesDatabase reports whether a query returns the source's PostgreSQL table unchanged, and so doesn't need
+// DuckDB.
 func (b *builder) copiesDatabase(d *derive.Derivation) bool {
 	readsTable := b.database != nil && b.flow.source
 	if !readsTable || !d.OnlySelects || !sameColumns(d.ResultColumns, b.columns) {
@@ -169,7 +171,8 @@ func (b *builder) databases() (all []*planner) {
 	return all
 }
 
-// selectFromDatabases lets PostgreSQL send only what the current query needs of the tables that nothing else reads.
+// selectFromDatabases pushes the current query's columns and filters down to PostgreSQL. It does so only for
+// tables that nothing else reads.
 func (b *builder) selectFromDatabases(ctx context.Context, d *derive.Derivation) {
 	readers := slices.DeleteFunc(b.databases(), func(of *planner) bool {
 		if of == b.planner {
@@ -183,8 +186,9 @@ func (b *builder) selectFromDatabases(ctx context.Context, d *derive.Derivation)
 	}
 	scans, _ := b.scansOf(ctx, d)
 	for _, of := range readers {
-		if selection := b.selectionOf(of, scans, d); selection.GetRows() != nil { // otherwise the scan is hidden
-			if !jobspec.MaxBadOf(b.spec).None() { // a dead letter shows its whole record
+		// Rows is nil if the table's scan wasn't found in the query's plan.
+		if selection := b.selectionOf(of, scans, d); selection.GetRows() != nil {
+			if !jobspec.MaxBadOf(b.spec).None() { // read all columns, because a dead letter shows its whole record
 				selection.Columns = format.NamesOf(of.columns)
 			}
 			of.wantedRows().Selection = selection
@@ -214,7 +218,8 @@ func (b *builder) finishDatabases() error {
 	return nil
 }
 
-// textColumnHint explains a column of PostgreSQL that a query names, and that is read as text; "" if there is none.
+// textColumnHint returns a hint if a query names a PostgreSQL column that is read as text. Otherwise it returns
+// "".
 func (b *builder) textColumnHint(query string) string {
 	for _, of := range b.databases() {
 		for i, c := range of.columns {
@@ -227,8 +232,9 @@ func (b *builder) textColumnHint(query string) string {
 	return ""
 }
 
-// withoutDatabases leaves the PostgreSQL tables that queries read out of the tables beside a program or a function.
-// It refuses others, since each worker would see its own snapshot.
+// withoutDatabases removes the PostgreSQL tables from the side tables of a program or a function. It returns an
+// error for a PostgreSQL table that no query reads. The program can't get such a table, because each worker would
+// see its own snapshot.
 func (b *builder) withoutDatabases(named []*workpb.Table) (files []*workpb.Table, _ error) {
 	for _, t := range named {
 		switch {

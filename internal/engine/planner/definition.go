@@ -20,8 +20,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A job's definition is the options that must stay the same between the runs of a bookmark. It has no folder's name,
-// so that a project can move. It also leaves out limits, variables, the content of code files, and the input's options.
+// A job's definition consists of the options that must stay the same between the runs of a bookmark. It includes
+// no folder names, so that a project can be moved. It also leaves out limits, variables, the content of code
+// files, and the input's options.
 
 // checkDefinition refuses a job whose stages or output differ from those of the earlier runs.
 func (p *planner) checkDefinition(ctx context.Context) error {
@@ -104,8 +105,8 @@ func (p *planner) programUpload(path string) *pb.Upload {
 	return nil
 }
 
-// checkTimeZone is checkDefinition for the time zone. That often differs between a shell and cron, so it counts only
-// if a query may depend on it.
+// checkTimeZone is like checkDefinition, for the time zone. The zone often differs between a shell and cron, so it
+// is checked only if a query may depend on it.
 func (p *planner) checkTimeZone() error {
 	hasZone := func(c *workpb.Column) bool {
 		isZoned := strings.Contains(c.GetType(), "TIME ZONE") || strings.Contains(c.GetType(), "TIMESTAMPTZ")
@@ -120,12 +121,13 @@ func (p *planner) checkTimeZone() error {
 	return p.define("the time zone (--time-zone)", p.timeZone())
 }
 
-// define sets an entry of the definition. The entry is unchanged if the earlier runs had any of its spellings.
+// define sets an entry of the definition, given the equivalent spellings of its value. The entry counts as
+// unchanged if the earlier runs had any of these spellings.
 func (p *planner) define(what string, spellings ...string) error {
 	d := p.bookmark
 	earlier := strings.Fields(d.Head.GetDefinition()[what])
 	changed := len(earlier) > 0 && !slices.ContainsFunc(spellings, func(s string) bool { return slices.Contains(earlier, s) })
-	if p.changedQuery = p.changedQuery || changed; d.Repeats() { // an old job's retry must not bring its definition back
+	if p.changedQuery = p.changedQuery || changed; d.Repeats() { // retrying an old job must not restore its old definition
 		return nil
 	}
 	if changed && !p.isUpdate() && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP) {
@@ -141,7 +143,7 @@ func (p *planner) define(what string, spellings ...string) error {
 	return nil
 }
 
-// keepDefinition removes the options from a stage that may change between runs.
+// keepDefinition reduces a stage to its definition. It removes the options that may change between runs.
 func keepDefinition(s *pb.Stage) {
 	s.Cpus, s.Gpus, s.Labels = 0, 0, nil
 	if path, name, ok := jobspec.SplitPython(s.GetPython()); ok {
@@ -153,8 +155,8 @@ func keepDefinition(s *pb.Stage) {
 	s.CommandOptions.Env, s.CommandOptions.OkExit = nil, nil
 }
 
-// withoutFolder returns the base name of a command's word if that names a file. Other words with slashes stay, such
-// as s/a/b/ or a URL.
+// withoutFolder returns the base name of a word in a command, if the word names a file. Other words with slashes,
+// such as s/a/b/ or a URL, are returned unchanged.
 func (p *planner) withoutFolder(word string) string {
 	path := filepath.Clean(word)
 	if p.programUpload(path) != nil {
@@ -166,8 +168,8 @@ func (p *planner) withoutFolder(word string) string {
 	return word
 }
 
-// formOf returns the options of a sink that say how rows are written, and not where. The files of a folder already
-// bind a job to their format and partitions.
+// formOf returns the options of a sink that say how rows are written, but not where. It omits a folder's format
+// and partitions, because the folder's existing files already enforce them.
 func formOf(to *pb.Sink) *pb.Sink {
 	switch {
 	case to.GetFiles() != nil:
@@ -184,6 +186,6 @@ func formOf(to *pb.Sink) *pb.Sink {
 }
 
 func hashOf(m proto.Message) string {
-	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // jobspec.Check refuses invalid text
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // can't fail: jobspec.Check refuses invalid text
 	return fmt.Sprintf("%.8x", sha256.Sum256(encoded))
 }

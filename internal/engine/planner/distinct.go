@@ -13,14 +13,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream's DISTINCT divides the steps of the first stage. The steps before it give each row its key and its
-// time, on any slot. The keeper drops the repeated rows, and runs the other steps. Late rows are dropped first,
-// so that the keeper can forget the keys of closed windows.
+// A stream's DISTINCT splits the steps of the first stage in two. The steps before it compute each row's key and
+// time, and run on any slot. The keeper then drops the duplicate rows, and runs the remaining steps. Late rows are
+// dropped first, so that the keeper can forget the keys of closed windows.
 
 // deduplicated is a builder's state for a stream's DISTINCT.
 type deduplicated struct {
 	*derive.Distinct
-	keyed  int // how many steps make the rows with their keys
+	keyed  int // the number of steps that produce the rows with their keys
 	before int // how many steps run before the keeper drops rows
 }
 
@@ -55,7 +55,8 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 	return true, b.answer(distinct.Restore, distinct.Columns, d, "")
 }
 
-// checkAfterDistinct refuses groups that can't follow the stream's DISTINCT. Their window may be nil.
+// checkAfterDistinct refuses a grouping that can't follow the stream's DISTINCT. The argument w is the grouping's
+// window, and may be nil.
 func (b *builder) checkAfterDistinct(w *derive.Window) error {
 	if b.distinct == nil {
 		return nil
@@ -76,7 +77,8 @@ func (b *builder) checkAfterDistinct(w *derive.Window) error {
 	return nil
 }
 
-// addGroupTime adds the time of a query's groups. After a DISTINCT, that step replaces the steps after the keys.
+// addGroupTime adds the step that computes the time for a query's groups. After a DISTINCT, the new step replaces
+// all steps that follow the computation of the keys.
 func (b *builder) addGroupTime(w *derive.Window) {
 	if b.distinct == nil {
 		b.addTime(w)
@@ -88,7 +90,7 @@ func (b *builder) addGroupTime(w *derive.Window) {
 	b.distinct.before, b.flow.columns = len(stage.GetSteps()), columns
 }
 
-// divideAtDistinct gives the steps after the stream's DISTINCT to the keeper.
+// divideAtDistinct assigns the steps after the stream's DISTINCT to the keeper.
 func (b *builder) divideAtDistinct(stage *workpb.StagePlan, step *workpb.StreamStep) {
 	if b.distinct == nil {
 		return

@@ -40,7 +40,8 @@ func (p *planner) typeFlag(c *workpb.Column, typ string) string {
 	return p.flag("types", jobspec.SQLName(c.GetName())+" "+typ)
 }
 
-// noteDialect notes a doubtful preamble, or else delimiter, or else header: each depends on those before it.
+// noteDialect adds a note about the first doubtful guess among the preamble, the delimiter and the header. One
+// note is enough, because each guess depends on the previous ones.
 func (f *csvFiles) noteDialect() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	name := f.nameOf(leader.fragment)
@@ -68,7 +69,7 @@ func (f *csvFiles) noteDialect() {
 	}
 }
 
-// noteColumns notes the doubts about detected columns that the job's options have left open.
+// noteColumns adds notes about doubtful guesses for the detected columns, unless the job's options settle them.
 func (p *planner) noteColumns() {
 	doubts, order, century := 0, false, false
 	for _, c := range p.plan.GetColumns() {
@@ -96,8 +97,9 @@ func (p *planner) noteColumns() {
 	}
 }
 
-// noteOrder notes a guessed order of day and month, with a date of the column. It returns false if
-// there is no doubt. Dates with dots begin with the day wherever they are usual.
+// noteOrder adds a note that the order of day and month was guessed, with an example date from the column. It
+// returns false if there is no doubt. Dates with dots are not doubtful, because the countries that use them put
+// the day first.
 func (p *planner) noteOrder(c *workpb.Column, date string) bool {
 	own, other := c.GetTimeFormat(), reader.OtherOrder(c.GetTimeFormat())
 	same := p.seen && p.spec.GetFollow() == nil && reader.ISODate(date, own) == reader.ISODate(date, other)
@@ -118,7 +120,7 @@ func (p *planner) noteCentury(c *workpb.Column, date string) bool {
 	return true
 }
 
-// noteDate notes how a column reads a date, and suggests a format.
+// noteDate adds a note that shows how a column's date is interpreted, and suggests another format.
 func (p *planner) noteDate(kind *note.Kind, c *workpb.Column, date, suggested string) {
 	p.noteGuess(kind, "value", fmt.Sprintf("%.60q", date), "column", jobspec.SQLName(c.GetName()),
 		"date", reader.ISODate(date, c.GetTimeFormat()), "unit", protocol.TimeUnit(suggested), "format", suggested)

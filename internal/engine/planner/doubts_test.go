@@ -13,7 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// guessesAt returns the notes about guesses at files, and their columns' types with time formats.
+// guessesAt plans the given files. It returns the notes about guesses, and the columns' types with their time
+// formats.
 func guessesAt(t *testing.T, options string, files []string) (notes, types string) {
 	t.Chdir(t.TempDir())
 	for i, text := range files {

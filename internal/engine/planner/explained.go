@@ -20,8 +20,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// explainRefusal adds to the error of a query over text what detection has found: why a column is
-// missing, or why it is text.
+// explainRefusal adds the findings of format detection to the error of a query over text. They explain why a
+// column is missing, or why its type is text.
 func (b *builder) explainRefusal(ctx context.Context, query string, err error) error {
 	refused, ok := errors.AsType[*derive.Refusal](err)
 	if !ok {
@@ -89,7 +89,8 @@ func (p *planner) explainHeader(s fileStart) string {
 	return ""
 }
 
-// explainTableText is explainText for the planner of a table, whose uploads are closed by now.
+// explainTableText is like explainText, for the planner of a table. The table's uploads are already closed at this
+// point.
 func (p *planner) explainTableText(ctx context.Context, t *workpb.Table, query string) string {
 	p.source.Uploads = p.deps.Uploads.Table(t)
 	defer p.source.Uploads.Close()
@@ -107,13 +108,15 @@ func (p *planner) explainText(ctx context.Context, query string) string {
 			continue
 		}
 		if reason := cmp.Or(p.whyNot(c, starts, "DOUBLE", "number"), p.whyNot(c, starts, "TIMESTAMP", "time")); reason != "" {
-			return fmt.Sprintf("The column %q is text, %s", c.GetName(), reason) // a full stop could be taken for a flag's value
+			// Add no final period, which could be mistaken for part of a flag's value.
+			return fmt.Sprintf("The column %q is text, %s", c.GetName(), reason)
 		}
 	}
 	return ""
 }
 
-// whyNot says why a column of text doesn't have a type; "" if few of its values would fit that.
+// whyNot explains why a text column was not detected as the given type. It returns "" if few of the column's
+// values would fit that type.
 func (p *planner) whyNot(c *workpb.Column, starts []fileStart, typ, noun string) string {
 	values, bad := p.decode(starts, &workpb.Column{Name: c.GetName(), Type: typ})
 	isCSV, flags, explained := p.plan.GetFormat() == pb.Format_FORMAT_CSV, "", 0
@@ -148,8 +151,8 @@ func (p *planner) whyNot(c *workpb.Column, starts []fileStart, typ, noun string)
 	return ""
 }
 
-// mayBeTimes reports whether values begin with a digit or mean NULL. Only ISO 8601 fits a declared
-// TIMESTAMP, so times in other formats are among its misfits.
+// mayBeTimes reports whether all values begin with a digit or mean NULL. A declared TIMESTAMP accepts only ISO
+// 8601, so times in other formats show up as values that don't fit.
 func mayBeTimes(values []string) bool {
 	return !slices.ContainsFunc(values, func(value string) bool { return value[0]-'0' > 9 && !reader.MeansNull(value) })
 }
@@ -157,12 +160,11 @@ func mayBeTimes(values []string) bool {
 // flaws describes the bad records of the sample.
 type flaws struct {
 	misfits []string // values that don't fit their column
-	place   string   // of the first of them; without one, of the first bad record
-	reason  error    // of the first bad record
+	place   string   // where the first misfit is, or else the first bad record
+	reason  error    // why the first bad record is bad
 }
 
-// decode reads a column from the starts of files. It returns the number of its values, without
-// NULLs, and the flaws.
+// decode reads a column from the starts of files. It returns the number of non-NULL values, and the flaws.
 func (p *planner) decode(starts []fileStart, column *workpb.Column) (values int, bad flaws) {
 	in := p.reader().Input(nil)
 	dialect, err := format.DialectOf(in)

@@ -13,7 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The ledger decides what a failed run means. This file gives it the facts, in StagePlan.runs.
+// The ledger decides how a failed run of a program affects the job. This file supplies the information for that
+// decision, in StagePlan.runs.
 
 // runsOf describes the runs of a stage whose cut is settled. It returns nil if the stage has no program, or
 // if its programs get batches that may be halved.
@@ -55,8 +56,8 @@ func (b *builder) combines(n *node) bool {
 	}
 }
 
-// wouldReplace reports whether the commit of a job with a program may delete data. That is so if the job
-// overwrites, and a job that needs an empty output would be refused.
+// wouldReplace reports whether the commit of a job with a program may delete existing data. That is the case if
+// the job overwrites, and its output is not empty.
 func (p *planner) wouldReplace(ctx context.Context) bool {
 	mode := jobspec.IfExistsOf(p.spec.GetSink())
 	overwrites := mode == pb.IfExists_IF_EXISTS_OVERWRITE || mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS

@@ -20,18 +20,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hasPathColumns reports whether the files' paths may give columns, which only a query adds.
+// hasPathColumns reports whether columns may come from the files' paths. Only a query can add such columns.
 func (p *planner) hasPathColumns() bool {
 	return p.spec.GetSource().GetFilename() || len(folderKeys(p.spec.GetSource(), p.allFiles())) > 0
 }
 
-// placeOf returns a part that has only a file's values of filename and of the folders' columns.
+// placeOf returns a Part that holds only what is needed for a file's path columns: filename and the folder
+// columns.
 func placeOf(src *pb.Source, f *workpb.Fragment) processor.Part {
 	return processor.Part{Given: f.GetName(), Folders: source.Folders(src, f)}
 }
 
-// folderKeys returns the sorted column names in paths such as country=AT/year=2026/x.csv. As in
-// DuckDB, there are none unless all files have the same.
+// folderKeys returns the sorted column names in paths such as country=AT/year=2026/x.csv. As in DuckDB, it returns
+// no names unless all files have the same names.
 func folderKeys(src *pb.Source, fragments []*workpb.Fragment) (common []string) {
 	for i, f := range fragments {
 		var keys []string
@@ -47,8 +48,8 @@ func folderKeys(src *pb.Source, fragments []*workpb.Fragment) (common []string) 
 	return common
 }
 
-// folderType returns the type of a column that folders are named after: the job's, or the one that Millrace
-// has recorded in the files, or else a guess from the names.
+// folderType returns the type of a column that comes from folder names. It prefers the type that the job declares,
+// then the type that Millrace has recorded in the files, and otherwise guesses from the names.
 func (p *planner) folderType(ctx context.Context, name string) string {
 	if declared := format.Find(p.declaredFolders, name); declared != nil {
 		return declared.GetType()
@@ -66,7 +67,8 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 func (p *planner) recordedFolderType(ctx context.Context, name string) string {
 	if typ := p.recorded(func(s *source.Shape) string { return s.Folders[name] }); typ != "" && derive.IsTypeName(typ) {
 		columns, err := p.queries.Describe(ctx, duckdb.SelectNulls([]*workpb.Column{{Name: name, Type: typ}}))
-		// Other programs keep the record when they write the rows into other folders.
+		// Check that the values still fit. Other programs keep the recorded type even if they write the rows into
+		// differently named folders.
 		if err == nil && len(columns) == 1 && p.queries.CheckTexts(ctx, columns[0], p.folderValues(name)) == nil {
 			return columns[0].GetType()
 		}
@@ -93,8 +95,8 @@ func (p *planner) declareFolder(ctx context.Context, c *workpb.Column) error {
 	return nil
 }
 
-// keepsOwn reports whether the files have a column that no folder of its name may replace. Only an
-// explicit hive_partitioning lets folders do that.
+// keepsOwn reports whether the files have a column with this name, and that column takes precedence over a folder
+// of the same name. Folders take precedence only with an explicit hive_partitioning.
 func (p *planner) keepsOwn(name string) bool {
 	return !p.spec.GetSource().GetHivePartitioning() && format.Find(p.plan.GetColumns(), name) != nil
 }
@@ -117,8 +119,8 @@ func (p *planner) addFilename() error {
 	return nil
 }
 
-// addFolders adds the columns that folders are named after. One that replaces a column of the files
-// takes its place.
+// addFolders adds the columns that come from folder names. A folder column that overrides a column of the files
+// takes that column's position.
 func (p *planner) addFolders(ctx context.Context) {
 	for _, name := range folderKeys(p.spec.GetSource(), p.allFiles()) {
 		folder := &workpb.Column{Name: name, Type: p.folderType(ctx, name)}
@@ -128,7 +130,7 @@ func (p *planner) addFolders(ctx context.Context) {
 			continue
 		case at < 0:
 			p.columns = append(p.columns, folder)
-		case at >= len(p.plan.Columns): // another folder has the name in another case
+		case at >= len(p.plan.Columns): // another folder has the same name, in a different case
 			continue
 		default:
 			p.columns[at], p.plan.Columns[at] = folder, &workpb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
@@ -137,8 +139,8 @@ func (p *planner) addFolders(ctx context.Context) {
 	}
 }
 
-// leaveOut drops the files whose name or folders fail a query's condition. One file stays, for
-// the columns.
+// leaveOut drops the files whose name or folders fail a query's condition. It always keeps one file, which
+// provides the columns.
 func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 	if p.spec.GetFollow() != nil {
 		return nil // a stream lists its files while it runs
@@ -170,11 +172,11 @@ func leftOutNote(left, all int) *pb.Note {
 	return planDetail(fmt.Sprintf("%d of %d files can't match, and are not read", left, all))
 }
 
-// filterFiles divides files by a condition on their names and on the columns of their folders. If the condition
-// fails on a value, all are kept.
+// filterFiles splits files into those that pass a condition on their names and folder columns, and those that
+// don't. If evaluating the condition causes an error, all files are kept.
 func (p *planner) filterFiles(ctx context.Context, fragments []*workpb.Fragment, folders []*workpb.Column, condition string, now int64) (kept, others []*workpb.Fragment) {
 	rows := make([]string, len(fragments))
-	const index = `"file/index"` // no folder has a slash in its name
+	const index = `"file/index"` // can't clash with a folder column, whose name has no slash
 	columns, names := folders, []string{index}
 	if format.Find(columns, "filename") == nil {
 		columns = slices.Concat(columns, format.LineColumns()[1:2])

@@ -38,7 +38,8 @@ func timeColumns(others []*workpb.Column) (time, window *workpb.Column) {
 	return &workpb.Column{Name: names[0], Type: "BIGINT"}, &workpb.Column{Name: names[1], Type: "BIGINT"}
 }
 
-// follow plans a stream. It plans a job over the first records, and puts its steps into one StreamStep.
+// follow plans a stream. It plans an ordinary job over the first records, and puts that job's steps into one
+// StreamStep.
 func (p *planner) follow(ctx context.Context) (err error) {
 	if p.deps.Begin == nil {
 		return processor.Unable("this worker can't follow an input")
@@ -122,7 +123,8 @@ func checkNewline(of *pb.Source) error {
 	return nil
 }
 
-// useSample replaces a stream's source by the file with its first records. Rename keeps that file's path out of notes.
+// useSample replaces a stream's source by the temporary file that holds its first records. The function rename
+// replaces that file's path in notes.
 func (p *planner) useSample(ctx context.Context, path string, rename func(string) string) {
 	of := p.spec.GetSource()
 	p.copySpec()
@@ -136,7 +138,7 @@ func (p *planner) useSample(ctx context.Context, path string, rename func(string
 	if of.GetKafka() == nil || of.GetHivePartitioning() { // messages have no folders, so their values would be NULL
 		p.followedFiles = files
 	}
-	if len(p.followedFiles) == 0 { // the folders above the sample must give no columns
+	if len(p.followedFiles) == 0 { // don't derive columns from the folders above the sample file
 		p.spec.Source.HivePartitioning = new(false)
 	}
 	tell := p.source.Note
@@ -150,7 +152,7 @@ func (p *planner) useSample(ctx context.Context, path string, rename func(string
 	p.allowBadRecords()
 }
 
-// allowBadRecords sets a stream's default, which is no limit.
+// allowBadRecords applies a stream's default for max_bad, which allows any number of bad records.
 func (p *planner) allowBadRecords() {
 	if p.spec.GetLimits().GetMaxBad() == nil {
 		p.copySpec()
@@ -172,7 +174,7 @@ func (p *planner) readSample(ctx context.Context) error {
 	return nil
 }
 
-// checkFollow refuses the options of a stream that its queries have no use for.
+// checkFollow refuses stream options that have no effect on the stream's queries.
 func (b *builder) checkFollow() error {
 	const needsWindow = "the job's follow.%s can only be used with a time window: leave it out, or %s"
 	remedy := "GROUP BY time_bucket(INTERVAL '1 minute', ts)"
@@ -193,7 +195,7 @@ func (b *builder) checkFollow() error {
 	return nil
 }
 
-// checkAlerts refuses the options of alerts for a webhook that gets each row.
+// checkAlerts refuses the alert options if the webhook gets every row.
 func (b *builder) checkAlerts() error {
 	closesWindows := b.groups != nil && b.groups.Window != nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_CHANGES
 	if to := b.spec.GetSink().GetWebhook(); !closesWindows && (to.GetHold() != nil || to.GetRepeat() != nil) {
@@ -222,8 +224,8 @@ func (p *planner) followedFolders() (columns []*workpb.Column) {
 	return columns
 }
 
-// noteUnfollowed counts the existing files that a stream skips. It skips the same files as any job, and
-// also compressed files, which only a finite input can have.
+// noteUnfollowed adds notes about the existing files that a stream skips. A stream skips the same files as any
+// job. It also skips compressed files, which are supported only in a finite input.
 func (p *planner) noteUnfollowed(of *pb.Source, files []*workpb.Fragment) {
 	files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool {
 		compression, _ := jobspec.CompressionOf(f.GetPath())
@@ -258,7 +260,9 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	if err == nil && len(partitionBy) > 0 && len(b.flow.columns) > 0 {
 		_, err = sink.PartitionColumns(format.NamesOf(b.flow.columns), partitionBy)
 	}
-	if err == nil && sendsMessages { // a stream waits for its database, so a table checks at the first commit
+	// Check the columns now only for messages. A table is checked at the first commit, because a stream waits for
+	// its database.
+	if err == nil && sendsMessages {
 		err = b.checkResultColumns(ctx)
 	}
 	return want, err
@@ -305,19 +309,20 @@ func (b *builder) streamStage() *workpb.StagePlan {
 type followed struct {
 	groups *derive.Groups
 	window *workpb.Window
-	timed  int              // how many steps of the first stage make rows
+	timed  int              // the number of steps in the first stage that produce rows
 	kept   []*workpb.Column // the columns of the stream's state
 	beside []*workpb.Column // the virtual columns that the query reads
 
-	passages     []derive.Passage  // the latest stages that pass on values of their records
-	passageSteps []int             // the index of each one's step
+	passages     []derive.Passage  // the latest stages that pass column values through unchanged
+	passageSteps []int             // the index of the step for each of the passages
 	probe        *workpb.TimeProbe // nil if no step drops records before the rows get their time
 
 	distinct *deduplicated     // nil without a DISTINCT
 	clocked  []*workpb.SqlStep // the steps that read the clock, after the last stage with state
 }
 
-// stopClocks leaves the steps so far at the time of planning, because a replay must build the same state.
+// stopClocks freezes the clock of all steps so far at the time of planning, because a replay must build the same
+// state.
 func (b *builder) stopClocks() {
 	if len(b.clocked) > 0 {
 		b.addNote(note.StoppedClock.New())
@@ -344,7 +349,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		if d, err = b.derive(ctx, s.GetSql(), false); err != nil {
 			return b.queryError(s, err)
 		}
-	} else if b.flow.format != pb.Format_FORMAT_ARROW { // the partials are made of records, and a program writes text
+	} else if b.flow.format != pb.Format_FORMAT_ARROW { // partials need records, but a program writes text
 		if err := b.selectAll(ctx, b.flow.columns); err != nil {
 			return err
 		}
@@ -380,8 +385,8 @@ func (b *builder) writesChanges() bool {
 	return b.groups != nil && (results == pb.Results_RESULTS_CHANGES || b.groups.Window == nil && results != pb.Results_RESULTS_FINAL)
 }
 
-// checkGroupFilter is checkFilter for the query that makes the groups. The keys of partials never change, and
-// neither do records.
+// checkGroupFilter calls checkFilter for the query that makes the groups. It treats the keys of partials, and all
+// columns of records, as values that never change.
 func (b *builder) checkGroupFilter(ctx context.Context, d *derive.Derivation) {
 	if keepsPartials(d) {
 		b.checkFilter(ctx, d, d.Merge, d.PartialColumns, slices.Repeat([]bool{true}, d.Groups.Keys))
@@ -390,7 +395,8 @@ func (b *builder) checkGroupFilter(ctx context.Context, d *derive.Derivation) {
 	}
 }
 
-// checkFilter warns if a query may drop a group that an output with keys already has. Given is as in derive.Lasting.
+// checkFilter warns if a query may drop a group that was already written to an output with keys. The argument
+// given has the same meaning as in derive.Lasting.
 func (b *builder) checkFilter(ctx context.Context, d *derive.Derivation, query string, columns []*workpb.Column, given []bool) {
 	if !b.replacesRows() {
 		return
@@ -461,14 +467,15 @@ func (b *builder) rows(ctx context.Context, query string, read []*workpb.Column)
 	if err := b.selectAll(ctx, b.flow.columns); err != nil {
 		return err
 	}
-	if step := lastOf(b.open().GetSteps()).GetSql(); len(step.GetMembers()) > 0 { // only the query says which fields it would miss
+	// Derive the members from the user's query. Only that query shows which fields it would miss.
+	if step := lastOf(b.open().GetSteps()).GetSql(); len(step.GetMembers()) > 0 {
 		step.Members, err = derive.Members(ctx, b.queries, query, in)
 	}
 	return err
 }
 
-// narrow drops the columns that a windowed query doesn't read, unless late records are set aside with
-// all their columns.
+// narrow drops the columns that a windowed query doesn't read. It keeps them if late records are set aside,
+// because those need all their columns.
 func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Derivation, error) {
 	if b.spec.GetFollow().GetKeepLate() || d.Groups.Window == nil {
 		return d, nil
@@ -479,7 +486,7 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 	}
 	dropped, err := derive.Droppable(ctx, b.queries, query, b.inputTable(d.BatchColumns))
 	unread := func(c *workpb.Column) bool { return slices.Contains(dropped, c.GetName()) }
-	narrow := *d // d may be shared
+	narrow := *d // copy, because d may be shared
 	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
 	b.flow.columns = slices.DeleteFunc(slices.Clone(b.flow.columns), unread)
 	return &narrow, err

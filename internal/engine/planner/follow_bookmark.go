@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Each job of a stream makes one commit of its bookmark, without rows. Its keeper then amends that commit.
+// Each job of a stream makes one commit to its bookmark, without rows. The job's keeper then amends that commit.
 
 // streamHasBookmark reports whether the job is a stream that a later job can continue.
 func (p *planner) streamHasBookmark() bool {
@@ -27,7 +27,7 @@ func (p *planner) streamHasBookmark() bool {
 
 func (p *planner) isUpdate() bool { return p.job.GetWriter() != "" }
 
-// inheritName gives an update the name of the replaced job's bookmark.
+// inheritName makes an update use the same bookmark name as the job that it replaces.
 func (p *planner) inheritName() {
 	if name := p.before.GetBookmark().GetName(); name != "" && p.isUpdate() {
 		p.job = proto.CloneOf(p.job)
@@ -48,13 +48,13 @@ func (p *planner) checkMode() error {
 	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OtherMode.New("bookmark", head.GetMarker().GetId(), "mode", mode))
 }
 
-// sharesCommit reports whether the job replaces the one that has the bookmark's last commit. That job runs until
-// this one is ready, so its commit must stay the last.
+// sharesCommit reports whether this job replaces the job that made the bookmark's last commit. The old job keeps
+// running until the new one is ready, so its commit must remain the last.
 func (p *planner) sharesCommit() bool {
 	return p.bookmark.Head != nil && proto.Equal(p.job.GetPlan().GetBookmark().GetMarker(), p.bookmark.Head.GetMarker())
 }
 
-// continueStream sets p.before to the plan that the bookmark has, if any.
+// continueStream sets p.before to the plan that is stored in the bookmark, if any.
 func (p *planner) continueStream(ctx context.Context) error {
 	d := p.bookmark
 	switch {
@@ -62,7 +62,7 @@ func (p *planner) continueStream(ctx context.Context) error {
 		return nil
 	case d.StartsOver && p.isUpdate():
 		return processor.Fatal("an update continues a stream, so it can't overwrite the output: leave out --overwrite, or cancel the stream and submit it again")
-	case d.Head == nil: // after an update, another table or topic on the same server continues at the same mark
+	case d.Head == nil: // keep the generation: after an update, a new table or topic on the same server resumes at the same mark
 		d.Generation = cmp.Or(p.before.GetBookmark().GetGeneration(), d.Generation)
 		return nil
 	}
@@ -83,7 +83,8 @@ func (p *planner) followsHeaders() bool {
 	return p.followsFiles && p.plan.GetFormat() == pb.Format_FORMAT_CSV && p.plan.GetCsv().GetHeader()
 }
 
-// keepFields gives an unchanged stream the columns of its earlier jobs, whose first records may be gone.
+// keepFields gives an unchanged stream the columns of its earlier jobs. The records from which those columns were
+// detected may be gone.
 func (p *planner) keepFields() {
 	mayHaveChanged := p.changedQuery || p.isUpdate() || p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
 	byName := p.before.GetFormat() == pb.Format_FORMAT_JSON || p.followsHeaders()
@@ -94,8 +95,9 @@ func (p *planner) keepFields() {
 	p.plan.Columns = proto.CloneOf(&workpb.Plan{Columns: p.before.GetColumns()}).Columns
 }
 
-// checkStreamState refuses a continued stream that can't load its saved totals, because their input may be gone.
-// Open windows need only recent input, so they are built again. An update rereads the history by design.
+// checkStreamState refuses to continue a stream that can't load its saved totals, because the input behind those
+// totals may be gone. Open windows need only recent input, so they are rebuilt instead. An update is allowed,
+// because it rereads the history by design.
 func (p *planner) checkStreamState(step *workpb.StreamStep) error {
 	if needsNoState := p.canLoad == nil || len(step.GetKept()) == 0; needsNoState || p.isUpdate() || p.canLoad(step) {
 		return nil
@@ -112,7 +114,7 @@ func (p *planner) checkStreamState(step *workpb.StreamStep) error {
 	return nil
 }
 
-// commitStream marks the output, and keeps earlier jobs from changing the bookmark.
+// commitStream writes the marker to the output, and keeps earlier jobs from changing the bookmark.
 func (p *planner) commitStream(ctx context.Context, step *workpb.StreamStep) error {
 	d := p.bookmark
 	if d == nil {
@@ -138,8 +140,8 @@ func (p *planner) commitStream(ctx context.Context, step *workpb.StreamStep) err
 	return p.asOutage(p.commitNow(ctx))
 }
 
-// asOutage makes a stream wait for its output and its store, as it does once it runs. It leaves an error unchanged
-// if that has a class of its own.
+// asOutage turns an error from a stream's output or store into an outage, so that the stream waits, as it would
+// while running. An error that already has an outcome class is returned unchanged.
 func (p *planner) asOutage(err error) error {
 	if err == nil || p.planOnly || p.spec.GetFollow() == nil {
 		return err

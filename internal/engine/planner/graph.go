@@ -15,26 +15,27 @@ import (
 
 // node is the source, a table or a stage in the graph of a job file.
 type node struct {
-	// name is for messages. A stage without a name has its number.
+	// name is for messages. An unnamed stage uses its number.
 	name  string
 	stage *pb.Stage     // nil for the source and for a table
 	table *workpb.Table // nil unless the node is a table of files
-	// inputs are the nodes that can be the stage's input. The largest one is.
+	// inputs are the candidates for the stage's input. The largest of them is chosen.
 	inputs []*node
-	// byName means that the query calls its input by name, and not `input`.
+	// byName means that the query refers to its input by name, and not as `input`.
 	byName bool
 	// reads are all nodes that the stage reads.
 	reads []*node
-	// derived is the stage's query, once it is added to a job that ends.
+	// derived is the derivation of the stage's query. It is set when the query is added to a finite job.
 	derived *derive.Derivation
-	// flowing is the query's step, if it doesn't wait for undeclared columns.
+	// flowing is the query's step, if the query runs without waiting until the undeclared columns of its input are
+	// known.
 	flowing *workpb.SqlStep
 	covers  coverage
-	// lasting is as in derive.Lasting, for records that are made of totals.
+	// lasting has the same meaning as in derive.Lasting. It is set for records that are computed from totals.
 	lasting []bool
 	// readers counts the reads of the node by later stages.
 	readers int
-	// round and until are the stages of a repeat. Until may be nil.
+	// round and until are the stages of a repeat. The field until may be nil.
 	round []*node
 	until *node
 	output
@@ -48,13 +49,13 @@ type graph struct {
 	source *node
 	// stages are the top-level stages, in order.
 	stages []*node
-	// branches means that the stages are more than a chain from the source.
+	// branches means that the stages form more than a simple chain from the source.
 	branches bool
 	// repeats means that a stage is an iteration.
 	repeats bool
 
 	known  map[string]*node // the tables and the stages so far, by lower-case name
-	names  []string         // of all stages, in lower case
+	names  []string         // the names of all stages, in lower case
 	stream bool
 	reads  func(query string) ([]string, error) // returns the names of a query's tables
 }
@@ -81,7 +82,7 @@ func newGraph(spec *pb.JobSpec, tables []*workpb.Table, reads func(query string)
 	return g, checkRead(g.stages)
 }
 
-// addAll adds a list of stages. Prefix begins the numbers of stages without a name.
+// addAll adds a list of stages. An unnamed stage is named by the prefix and its number.
 func (g *graph) addAll(stages []*pb.Stage, previous *node, prefix string) (nodes []*node, err error) {
 	for i, s := range stages {
 		if previous, err = g.add(s, cmp.Or(s.GetName(), prefix+strconv.Itoa(i+1)), previous); err != nil {

@@ -49,7 +49,7 @@ func TestTablesAreExchangedOnce(t *testing.T) {
 	const step = "{sql: 'SELECT k, n + m AS n FROM s JOIN c USING (k)'}"
 	for name, c := range map[string]struct {
 		stages      string
-		once, again int // the keyed stages outside of a round, and in it
+		once, again int // the number of keyed stages outside a round, and inside it
 	}{
 		"g has the key of both joins":       {grouped + twice, 4, 0},
 		"one copy of g serves both joins":   {ordered + twice + listed, 3, 0},

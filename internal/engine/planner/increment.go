@@ -26,7 +26,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The parts of a bookmark that describe the input. A job keeps its own view of each under the same name.
+// These are the parts of a bookmark that describe the input. Each job also keeps its own version of these parts,
+// under the same names.
 const filesPart, columnsPart = "files", "columns"
 
 // settleTime is how long a file must be unchanged to count as finished.
@@ -34,15 +35,16 @@ const settleTime = time.Minute
 
 // increment is the input of an incremental job.
 type increment struct {
-	// earlier has only the format, the CSV options and the columns that earlier jobs have found. A few new files
-	// often show less than all files would: a field may be absent, or all prices may be whole numbers.
+	// earlier holds only the format, the CSV options and the columns that earlier jobs have detected. They are
+	// needed because a few new files often reveal less than all files would: a field may be absent, or all prices
+	// may be whole numbers.
 	earlier   *workpb.Plan
-	carried   *bookmarkpb.CarriedQueries // by earlier runs
+	carried   *bookmarkpb.CarriedQueries // the queries that earlier runs have carried
 	selection *bookmarkpb.FileSelection
 	listing   *growingListing // nil until the source is listed
 }
 
-// selected returns nil for a job that is not incremental.
+// selected returns the job's selection of files, or nil if the job is not incremental.
 func (n *increment) selected() *bookmarkpb.FileSelection {
 	if n == nil {
 		return nil
@@ -50,7 +52,7 @@ func (n *increment) selected() *bookmarkpb.FileSelection {
 	return n.selection
 }
 
-// openIncrement reads what an incremental job needs of earlier runs, or of its own first plan.
+// openIncrement reads what an incremental job needs from earlier runs, or from its own first plan.
 func (p *planner) openIncrement(ctx context.Context) (err error) {
 	if !p.spec.GetIncremental() {
 		return nil
@@ -65,8 +67,9 @@ func (p *planner) openIncrement(ctx context.Context) (err error) {
 	return cmp.Or(err, p.bookmark.Read(ctx, carriedPart, n.carried))
 }
 
-// growingTable returns the source of an incremental query that names its files, with all of these. That is its only
-// table, or its only folder or pattern. Sizes must not decide, because they change from run to run.
+// growingTable finds the source of an incremental job whose query names its own inputs, and lists the source's
+// files. The source is the query's only table, or its only folder or pattern. Sizes are not used for this choice,
+// because they change from run to run.
 func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (found []*workpb.Table, _ error) {
 	n := p.increment
 	if kept := catalog.Named(tables, n.selection.GetTable()); len(kept) > 0 {
@@ -85,7 +88,7 @@ func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (fou
 		if l, err := p.lakes.find(ctx, t.GetSource(), options); err != nil {
 			return nil, err
 		} else if l != nil {
-			if len(l.Choices) == 0 || len(tables) == 1 { // one version doesn't grow
+			if len(l.Choices) == 0 || len(tables) == 1 { // a table that is pinned to one version doesn't grow
 				t.Files, found = &workpb.Plan{}, append(found, t)
 			}
 			continue
@@ -119,8 +122,8 @@ func (p *planner) newFiles(ctx context.Context) (_ []*workpb.Fragment, err error
 	return proto.CloneOf(&workpb.Plan{Fragments: p.increment.selection.GetFragments()}).GetFragments(), err
 }
 
-// checkNotTakenAgain refuses a retry of a file that a later run has read from its start. The readers notice that
-// themselves, except in a file that may grow.
+// checkNotTakenAgain refuses to retry the records of a file that a later run has read again from its start. The
+// readers detect that themselves, except for a file that may grow.
 func (p *planner) checkNotTakenAgain(ctx context.Context) error {
 	known, ids, own := &bookmarkpb.KnownFiles{}, map[uint64]bool{}, p.increment.selection
 	if err := p.bookmark.Read(ctx, filesPart, known); err != nil {
@@ -137,8 +140,8 @@ func (p *planner) checkNotTakenAgain(ctx context.Context) error {
 	return nil
 }
 
-// followRenames gives the files of a retry the paths that they have now, as after a log rotation. Their names, which
-// queries may read, stay. The readers refuse a file that was compressed since.
+// followRenames updates the paths of a retry's files if they were renamed, as by a log rotation. The files keep
+// their old names, which queries may read. The readers refuse a file that has been compressed since.
 func (p *planner) followRenames(ctx context.Context) error {
 	own := p.increment.selection
 	if len(p.deps.Uploads.Inputs()) > 0 || checkBeginnings(ctx, own, p.deps) == nil {
@@ -158,8 +161,8 @@ func (p *planner) followRenames(ctx context.Context) error {
 	return nil
 }
 
-// CheckFiles fails if a file of a continued incremental job has changed in another way than by growing. The job's
-// finished batches would otherwise commit content that the user has corrected since.
+// CheckFiles fails if a file of a continued incremental job has changed other than by growing. Otherwise the job's
+// finished batches would commit content that the user has since corrected.
 func CheckFiles(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	draft := job.GetPlan().GetBookmark()
 	isContinued := job.GetSubmittedUnixNanos() != 0 && !draft.GetRetry()
@@ -168,7 +171,7 @@ func CheckFiles(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	}
 	d, err := bookmark.Continue(ctx, deps.Store, draft)
 	if errors.Is(err, bookmark.ErrMovedOn) || err == nil && d.Head.GetMarker().GetTag() == draft.GetMarker().GetTag() {
-		return nil // the commit decides
+		return nil // the commit will handle both cases
 	}
 	own := &bookmarkpb.FileSelection{}
 	if err == nil {
@@ -188,7 +191,7 @@ func checkBeginnings(ctx context.Context, own *bookmarkpb.FileSelection, deps De
 	})
 }
 
-// leaveInput notes input that waits for the user, and makes the job partial.
+// leaveInput adds a note about input that needs a decision from the user, and marks the job as partial.
 func (p *planner) leaveInput(n *pb.Note) {
 	p.addNote(n)
 	p.plan.LeavesInput = true
@@ -230,8 +233,8 @@ func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Opti
 	return l, o.Measure(ctx, l.files)
 }
 
-// listArchivesWhole is source.ListNames, but gives archives in place of their members, because a bookmark knows only
-// files. It also returns the source that names what it has listed.
+// listArchivesWhole is like source.ListNames, but lists archives instead of their members, because a bookmark
+// tracks only files. It also returns the source that it actually listed.
 func listArchivesWhole(ctx context.Context, src *pb.Source, o source.Options) (*pb.Source, []*workpb.Fragment, error) {
 	if packed := source.Packed(src); packed != nil && o.NoMembers == "" {
 		files, err := source.ListNames(ctx, packed, o)
@@ -245,7 +248,7 @@ func listArchivesWhole(ctx context.Context, src *pb.Source, o source.Options) (*
 }
 
 // checkInputsExist fails if a local input is missing, because a misspelled name or a lost mount would otherwise
-// look like success. A known file may be missing from its folder, as during its rotation.
+// look like success. A known file is allowed to be missing from its folder, which happens during a log rotation.
 func (p *planner) checkInputsExist(l *growingListing, known *bookmarkpb.KnownFiles) error {
 	for _, in := range l.Folders {
 		if location.IsURL(in.GetPath()) || len(p.deps.Uploads.Inputs()) > 0 {
@@ -262,7 +265,7 @@ func (p *planner) checkInputsExist(l *growingListing, known *bookmarkpb.KnownFil
 	return nil
 }
 
-// suchAs counts things of which a note names the first.
+// suchAs returns a phrase such as "1 file," or "3 files, such as". A note continues it with the first name.
 func suchAs(n int, one, many string) string {
 	if n == 1 {
 		return "1 " + one + ","
@@ -270,7 +273,8 @@ func suchAs(n int, one, many string) string {
 	return strconv.Itoa(n) + " " + many + ", such as"
 }
 
-// leaveOutOwnFiles removes the files of the output and the store. Each run would otherwise find new files there.
+// leaveOutOwnFiles removes the files of the job's output and of the store from a listing. Each run would otherwise
+// find new files there.
 func (p *planner) leaveOutOwnFiles(l *growingListing, o source.Options) error {
 	if to, listed := p.realSpec().GetSink().GetFiles(), len(l.files); to != nil {
 		if err := l.leaveOut(to.GetFolder(), "output folder", o); err != nil {
@@ -315,9 +319,9 @@ func isFinished(f *workpb.Fragment) bool {
 	return source.IsObject(f) || time.Since(time.Unix(0, f.GetModifiedUnixNanos())).Abs() >= settleTime
 }
 
-// withoutUnfinishedArchives leaves out the files that are being compressed: they have just changed, and their
-// originals still exist. Once the original is gone, such a file is a renamed one. An output that is named after its
-// input is replaced when that changes, so it need not wait.
+// withoutUnfinishedArchives leaves out compressed files that are still being written: they have just changed, and
+// their uncompressed originals still exist. Once the original is gone, the compressed file counts as a renamed
+// file. A job with one output per input file doesn't wait, because it replaces an output when the input changes.
 func (p *planner) withoutUnfinishedArchives(ctx context.Context, l *growingListing) []*workpb.Fragment {
 	files := slices.Clone(l.files)
 	if p.hasFilePerInput() {

@@ -18,8 +18,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// checkEarlierHeader refuses a guess about the header that differs from that of earlier jobs. One of the two
-// guesses would lose a record, or add one.
+// checkEarlierHeader fails if this job and earlier jobs disagree on whether the files have a header. One of the
+// two guesses would lose a record, or add one.
 func (f *csvFiles) checkEarlierHeader() error {
 	if f.increment == nil || f.given.HasHeader {
 		return nil
@@ -41,8 +41,9 @@ func (p *planner) unitesWithEarlier() bool {
 	return byName && p.increment != nil && p.increment.earlier.GetCsv().GetHeader()
 }
 
-// inheritColumns widens the guessed columns of text by those of earlier jobs. JSON also gets their fields,
-// in their order, and so does CSV that has no line or is united by name.
+// inheritColumns widens the guessed column types of text so that they also hold the values of earlier jobs. JSON
+// also inherits the earlier jobs' fields and their order. So does CSV, if it is empty or its files are united by
+// name.
 func (p *planner) inheritColumns() {
 	if p.increment == nil {
 		return
@@ -50,7 +51,7 @@ func (p *planner) inheritColumns() {
 	var inherited []*workpb.Column
 	for _, earlier := range p.increment.earlier.GetColumns() {
 		switch c := format.Find(p.plan.GetColumns(), earlier.GetName()); {
-		case !earlier.GetGuessed(): // it is a folder's, or a shape's
+		case !earlier.GetGuessed(): // the column comes from a folder name, or from a file's schema
 		case c == nil:
 			inherited = append(inherited, proto.CloneOf(earlier))
 		case c.GetGuessed():
@@ -58,7 +59,7 @@ func (p *planner) inheritColumns() {
 			inherited = append(inherited, c)
 		}
 	}
-	// A sample without a record gives JSON one column for the whole value.
+	// If the sample has no record, JSON detection returns a single column for the whole value.
 	onlyTombstones := p.topics && len(p.messages) == 0 && slices.ContainsFunc(p.plan.GetColumns(), (*workpb.Column).GetWhole)
 	switch f := p.plan.GetFormat(); {
 	case len(inherited) == 0:
@@ -141,7 +142,8 @@ func (p *planner) isUntyped(c *workpb.Column) bool {
 	return format.Find(p.sniffed.Columns, c.GetName()).GetType() == sql.NoType
 }
 
-// inheritFolderType is inheritType for a guess from the names of folders: month=09 is text, so month=10 is too.
+// inheritFolderType is like inheritType, for a type that is guessed from folder names. If month=09 was text in an
+// earlier run, month=10 is text too.
 func (p *planner) inheritFolderType(name, guess string) string {
 	if p.increment == nil {
 		return guess
@@ -149,7 +151,8 @@ func (p *planner) inheritFolderType(name, guess string) string {
 	return reader.Unite(cmp.Or(format.Find(p.increment.earlier.GetColumns(), name).GetType(), guess), guess)
 }
 
-// reportColumns passes the undeclared columns on to the next job, and notes those whose type has changed.
+// reportColumns saves the undeclared columns for the next job, and adds a note for each column whose type has
+// changed.
 func (p *planner) reportColumns() error {
 	if p.increment == nil || p.bookmark.Repeats() || p.knowsByValue() {
 		return nil
@@ -162,7 +165,7 @@ func (p *planner) reportColumns() error {
 		}
 		ofShape := len(p.sniffed.Shapes) > 0 && slices.Contains(p.plan.GetColumns(), own)
 		if !own.GetGuessed() && !ofShape && !slices.Contains(p.folders, own) {
-			if own.GetTimeFormat() != "" { // a declared type leaves the order of day and month to the guess
+			if own.GetTimeFormat() != "" { // even with a declared type, the order of day and month is guessed
 				guessed = append(guessed, proto.CloneOf(own))
 				lastOf(guessed).Guessed = true
 			}

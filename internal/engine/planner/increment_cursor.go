@@ -54,7 +54,7 @@ func (p *planner) nextCursor(ctx context.Context) (*workpb.Cursor, error) {
 	return next, nil
 }
 
-// settleCursor keeps a range from going back, and reports whether it may have rows.
+// settleCursor keeps a cursor's range from moving backwards, and reports whether the range may have new rows.
 func (p *planner) settleCursor(ctx context.Context, c *workpb.Cursor) (hasNew bool, _ error) {
 	if c.GetAfter() == "" || c.GetUntil() == "" {
 		c.Until = cmp.Or(c.GetUntil(), c.GetAfter())
@@ -68,7 +68,7 @@ func (p *planner) settleCursor(ctx context.Context, c *workpb.Cursor) (hasNew bo
 	return order > 0 || !c.GetSerial(), err
 }
 
-// checkCursorOutput refuses an output in which the rows of a cursor would double.
+// checkCursorOutput refuses an output in which a cursor's rows would be duplicated.
 func (p *planner) checkCursorOutput(c *workpb.Cursor) error {
 	to := p.realSpec().GetSink()
 	var table *pb.PostgresSink

@@ -14,9 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// The input may be the output of another job. When that job replaces its part files, by new totals or by an overwrite,
-// the new ones have new names, and would pass for more records. The edition in the folder's marker shows that. Without
-// a marker, the only sign is that all known parts of a folder are gone.
+// The input may be the output of another job. That job may replace its part files, with new totals or by an
+// overwrite. The new files have new names, so they would look like additional records. A new edition in the
+// folder's marker reveals such a replacement. Without a marker, the only sign is that all known parts of a folder
+// are gone.
 
 // compareEditions handles the input folders whose files were replaced, and returns the editions for the next run.
 func (s *selector) compareEditions(ctx context.Context, compared *fileid.Comparison) (next []*bookmarkpb.InputEdition, _ error) {
@@ -57,7 +58,8 @@ func (s *selector) compareEditions(ctx context.Context, compared *fileid.Compari
 
 func isPart(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
 
-// outputsOf returns the folders that may be the output to which a file belongs: its own, and those above a partition.
+// outputsOf returns the folders that may be the job output that a file belongs to: the file's own folder, and the
+// folders above a partition folder.
 func outputsOf(path string) []string {
 	folders := []string{location.Dir(path)}
 	for strings.Contains(location.Base(lastOf(folders)), "=") {
@@ -66,7 +68,7 @@ func outputsOf(path string) []string {
 	return folders
 }
 
-// newParts returns the part files with new names, by outputsOf.
+// newParts returns the part files with new names, keyed by each of the folders that outputsOf returns.
 func (s *selector) newParts() map[string][]*candidate {
 	parts := map[string][]*candidate{}
 	for _, c := range s.where(func(c *candidate) bool { return c.Known.GetPath() != c.Path && isPart(c.Path) }) {
@@ -77,7 +79,8 @@ func (s *selector) newParts() map[string][]*candidate {
 	return parts
 }
 
-// readEditions returns the editions in each folder. The folders of uploaded files are on another machine.
+// readEditions returns the editions in each folder. It can't read them for uploaded files, whose folders are on
+// another machine.
 func (s *selector) readEditions(ctx context.Context, folders []string) ([][]string, error) {
 	editions := make([][]string, len(folders))
 	if len(s.deps.Uploads.Inputs()) > 0 {
@@ -92,8 +95,8 @@ func (s *selector) readEditions(ctx context.Context, folders []string) ([][]stri
 	})
 }
 
-// takeRebuilt decides on the new files of a folder that was built again. Only an upsert can take them without the
-// user's choice.
+// takeRebuilt decides what to do with the new files of a folder that was rebuilt. Only an upsert can read them
+// safely. Any other job needs --if-changed.
 func (s *selector) takeRebuilt(folder string, files []*candidate) error {
 	kind, upserts := fileid.Changed, len(s.tableKey()) > 0 && !s.hasState()
 	switch {
@@ -108,8 +111,8 @@ func (s *selector) takeRebuilt(folder string, files []*candidate) error {
 	return nil
 }
 
-// lostParts finds the folders without a known marker whose known parts are all missing since the last run. It returns
-// one such part for each.
+// lostParts finds the folders that have no known marker, and whose known part files have all disappeared since the
+// last run. It returns one missing part for each such folder.
 func (s *selector) lostParts(missing []*bookmarkpb.KnownFile, editions map[string][]string) map[string]string {
 	lost, isMarked := map[string]string{}, func(folder string) bool { return len(editions[folder]) > 0 }
 	for _, k := range missing {

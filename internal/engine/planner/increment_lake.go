@@ -18,7 +18,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The parts of a bookmark that have the workpb.LakeSnapshot up to which a table was read, and its checksum.
+// These parts of a bookmark hold the workpb.LakeSnapshot up to which a table was read, and that snapshot's
+// checksum.
 const snapshotPart, checksumPart = "snapshot", "checksum"
 
 // listAppended is listLake for an incremental job. It returns the files that were appended since the bookmark's version.
@@ -64,7 +65,8 @@ func (p *planner) listAppended(ctx context.Context, l *source.Lake) (*snapshot, 
 	return s, files, nil
 }
 
-// checkHistory fails if a version is not the one that an earlier run has read. A version that is gone passes.
+// checkHistory fails if a table's version now differs from the version with the same number that an earlier run
+// has read. It succeeds if that version is gone.
 func checkHistory(ctx context.Context, l *source.Lake, version int64, checksum uint64) error {
 	if checksum == 0 {
 		return nil
@@ -100,7 +102,7 @@ func (p *planner) listAppendedAgain(ctx context.Context, l *source.Lake) (*snaps
 	return s, files, err
 }
 
-// writesTo reports whether the job's output is a folder.
+// writesTo reports whether the job's output is the given folder.
 func (p *planner) writesTo(folder string) bool {
 	output := p.realSpec().GetSink().GetFiles().GetFolder()
 	path, err := location.Abs(location.Clean(output))

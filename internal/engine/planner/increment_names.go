@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// nameOutputs records the output file of each input, if it has its own. A changed file may replace its output, but
-// no file may replace that of another.
+// nameOutputs records the output file of each input file, if outputs are named after inputs. A changed file may
+// replace its own output, but not the output of another file.
 func (s *selector) nameOutputs(next *bookmarkpb.KnownFiles, moved func(path string) string) error {
 	if !s.hasFilePerInput() {
 		return nil
@@ -38,8 +38,8 @@ func (s *selector) nameOutputs(next *bookmarkpb.KnownFiles, moved func(path stri
 	return nil
 }
 
-// findDirFolder finds the folder from which {dir} starts. It stays that of the first run, also if a later run names
-// only folders below it.
+// findDirFolder finds the folder that {dir} is relative to. It stays the same as in the first run, even if a later
+// run names only subfolders.
 func (s *selector) findDirFolder(next *bookmarkpb.KnownFiles, moved func(path string) string) error {
 	common := sink.CommonFolder(slices.Values(slices.Sorted(maps.Keys(s.increment.listing.Real))))
 	folder := common

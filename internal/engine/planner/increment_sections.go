@@ -14,8 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// cutSections limits text that is read record by record to its new, finished records. That takes a first look at the
-// dialect. The types come later, from the sections alone, because half a record would spoil them.
+// cutSections restricts each text file that is read record by record to its new, complete records. For that, it
+// first detects the dialect. The types are detected later, from the sections alone, because a half-written record
+// would distort them.
 func (s *selector) cutSections(ctx context.Context) error {
 	if s.hasResultPerFile() || s.programGetsFiles() {
 		return nil
@@ -72,7 +73,7 @@ func (p *planner) findDialect(ctx context.Context) (bool, error) {
 	return true, err
 }
 
-// cutSection makes the file's fragment its new, finished records, unless the file can only be read whole.
+// cutSection restricts the file's fragment to its new, complete records, unless the file can only be read whole.
 func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *workpb.Fragment) error {
 	if sniffed.GetWhole() && (!c.Unpacked || r.Decodes()) {
 		return nil
@@ -90,7 +91,7 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 	} else if err != nil {
 		return err
 	}
-	if c.isSkipped() { // up to a record's end, so that the file can grow again
+	if c.isSkipped() { // skip only up to the end of a record, so that the file can grow again
 		c.end = unread.To
 		return nil
 	}
@@ -113,8 +114,9 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 	return nil
 }
 
-// withSectionsDialect returns the options for detecting CSV. The few records of a section must not suggest another
-// dialect than the start of their file. Only an escape or a comment may first appear in them.
+// withSectionsDialect returns the options for detecting CSV in sections. It fixes the dialect to the one at the
+// start of the file, because the few records of a section could suggest a different one. Only an escape or a
+// comment character may still be detected in a section.
 func (p *planner) withSectionsDialect(given reader.Given) (reader.Given, error) {
 	csv := p.increment.selected().GetCsv()
 	if csv == nil {

@@ -23,15 +23,16 @@ import (
 )
 
 const (
-	// maxNewFiles leaves room in a plan for the files of tables.
+	// maxNewFiles limits the new files of one job, so that the plan has room for the files of tables.
 	maxNewFiles = jobspec.MaxFragments / 2
-	// hashedBytes is how much of the middles of files one job fingerprints. One worker reads them, before any batch runs.
+	// hashedBytes limits how many bytes from the middles of files one job fingerprints. A single worker reads them
+	// before any batch runs.
 	hashedBytes = 512 << 20
-	// objectCost is how many local bytes cost as much time as one byte of an object.
+	// objectCost is how many times slower it is to read a byte of an object than a local byte.
 	objectCost = 16
 )
 
-// action is a job's treatment of a listed file.
+// action is what a job does with a listed file.
 type action int
 
 const (
@@ -45,15 +46,15 @@ const (
 	reads
 )
 
-// candidate is a listed file on its way into the bookmark.
+// candidate is a listed file, with the information needed to record it in the bookmark.
 type candidate struct {
 	fileid.File
 	fileid.Match
-	index    int // in the listing
+	index    int // the file's index in the listing
 	fragment *workpb.Fragment
 	action   action
-	end      int64                 // the stored bytes that are done after this job
-	entry    *bookmarkpb.KnownFile // after this job; nil if the file stays unknown
+	end      int64                 // how many stored bytes are done after this job
+	entry    *bookmarkpb.KnownFile // the bookmark's entry after this job; nil if the file stays unknown
 }
 
 // selector selects the files of an incremental job.
@@ -132,7 +133,8 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	return compared, nil
 }
 
-// defineMembers refuses a job that names other members than the earlier runs, since it won't open their archives again.
+// defineMembers refuses a job that selects different archive members than the earlier runs, because the job won't
+// reopen the archives that they have read.
 func (s *selector) defineMembers() error {
 	files := s.increment.listing.files
 	if !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return source.IsArchive(f.GetPath()) }) {
@@ -187,7 +189,8 @@ func (p *planner) programGetsFiles() bool {
 
 // changePolicy returns what the job does with a changed file.
 func (p *planner) changePolicy() action {
-	replacesOutput := p.hasFilePerInput() || len(p.tableKey()) > 0 && !p.hasState() // DISTINCT would drop corrected rows
+	// An upsert replaces the old rows only if the job has no state: a DISTINCT would drop the corrected rows.
+	replacesOutput := p.hasFilePerInput() || len(p.tableKey()) > 0 && !p.hasState()
 	switch {
 	case p.ifChanged(pb.IfChanged_IF_CHANGED_SKIP):
 		return passes
@@ -199,7 +202,8 @@ func (p *planner) changePolicy() action {
 	return leaves
 }
 
-// decide chooses the action for a whole file. Only cutSections continues a grown one.
+// decide chooses the action for a file as a whole. A grown file is treated as changed here; only cutSections reads
+// just its new part.
 func (s *selector) decide(c *candidate) {
 	switch {
 	case c.Kind == fileid.New:
@@ -220,7 +224,7 @@ func (s *selector) where(test func(*candidate) bool) []*candidate {
 
 func (c *candidate) isRead() bool { return c.action == reads }
 
-// isSkipped reports whether the user has chosen to ignore the file's other content.
+// isSkipped reports whether the file has changed, and the user has chosen to ignore the change.
 func (c *candidate) isSkipped() bool { return c.action == passes && c.Kind == fileid.Changed }
 
 // waits reports whether the file's last record is left for a later run.
@@ -256,8 +260,9 @@ func (s *selector) noteFiles() {
 	s.leaveInput(kind.New("files", suchAs(len(some), "file that has "+how, "files that have "+how), "file", some[0].name()))
 }
 
-// noteDoubtfulRename reports a rename whose only evidence is the content, even in a quiet run. A log rotation leaves
-// a file under the old name, and mv keeps a file's time. Without either, a new delivery may just begin like an old one.
+// noteDoubtfulRename warns about a rename that is inferred only from the content, even in a quiet run. Usually
+// there is more evidence: a log rotation leaves a file under the old name, and mv keeps a file's modification
+// time. Without either, the file may be a new one that merely begins like an old one.
 func (s *selector) noteDoubtfulRename(renamed []*candidate) {
 	listed := map[string]bool{}
 	for _, f := range s.increment.listing.files {
@@ -322,7 +327,7 @@ func (c *candidate) middleCost() int64 {
 	return fileid.MiddleBytes(c.end)
 }
 
-// fingerprint completes a file's entry and its section. It fails if the file was rotated since it was compared.
+// fingerprint completes a file's entry and its section. It fails if the file was rotated after it was compared.
 func (s *selector) fingerprint(c *candidate, withMiddle bool) error {
 	file, err := s.listing.Open(c.index)
 	if err != nil {
@@ -343,7 +348,8 @@ func (s *selector) fingerprint(c *candidate, withMiddle bool) error {
 	return err
 }
 
-// nextKnown returns the known files after this job. A missing file stays known: its disk may be mounted again.
+// nextKnown returns the known files after this job. A missing file stays known, because its disk may be mounted
+// again later.
 func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFile) (next *bookmarkpb.KnownFiles, differs bool) {
 	next = &bookmarkpb.KnownFiles{Inputs: s.listing.Inputs, Editions: s.editions}
 	differs = !proto.Equal(next, &bookmarkpb.KnownFiles{Inputs: s.known.GetInputs(), Editions: s.known.GetEditions()})
@@ -357,7 +363,7 @@ func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFil
 	}
 	for _, k := range missing {
 		isGone := true
-		if !k.GetGone() && !location.IsURL(k.GetPath()) { // a request for each object is too slow
+		if !k.GetGone() && !location.IsURL(k.GetPath()) { // check only local files: one request per object would be too slow
 			isUnlisted, _ := s.source.HasContent(ctx, k.GetPath())
 			isGone = !isUnlisted
 		}

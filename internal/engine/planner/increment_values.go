@@ -23,13 +23,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An incremental job that begins with a program for each record knows these records by their values. The planner
-// reads them all, and stores the new ones as the job's input. The commit adds the positions that were set aside.
+// If an incremental job starts by running a program for each record, it recognizes records by their values. The
+// planner reads all records, and stores the new ones as the job's input. The commit then records the positions
+// that were set aside.
 
-// Workers hold the new values and the known hashes in memory.
+// These limits exist because workers hold the new values and the known hashes in memory.
 const maxNewValueBytes, maxKnownValues = 256 << 20, 20_000_000
 
-// knowsByValue reports whether the job is such a job.
+// knowsByValue reports whether the job is incremental and recognizes its records by their values.
 func (p *planner) knowsByValue() bool {
 	if p.bookmark == nil || !p.spec.GetIncremental() || jobspec.ReadsPostgres(p.spec.GetSource()) {
 		return false
@@ -62,8 +63,8 @@ func (p *planner) readInput(ctx context.Context) error {
 	return p.readSource(ctx)
 }
 
-// changesKindOfInput reports whether the job is the first of its bookmark to read files, a table or a topic, but
-// not the first of all.
+// changesKindOfInput reports whether the job reads a different kind of input than the earlier jobs of its
+// bookmark. The kinds are files, a topic, a PostgreSQL table and a lake table.
 func (p *planner) changesKindOfInput(isLake bool) bool {
 	own := filesPart
 	if p.spec.GetSource().GetKafka() != nil {
@@ -80,7 +81,7 @@ func (p *planner) changesKindOfInput(isLake bool) bool {
 // readValues makes the new values the plan's source.
 func (p *planner) readValues(ctx context.Context) (err error) {
 	defer func(n *increment) { p.increment = n }(p.increment) // later stages may carry totals
-	p.increment = nil                                         // no file and no column type is remembered
+	p.increment = nil                                         // don't remember files or column types
 	own := &bookmarkpb.NewValues{}
 	if p.bookmark.Repeats() {
 		err = p.bookmark.Kept(ctx, bookmark.Values, own)
@@ -100,7 +101,7 @@ func (p *planner) readValues(ctx context.Context) (err error) {
 	return nil
 }
 
-// selectValues returns the new values, and drafts the bookmark's next known ones.
+// selectValues returns the new values, and adds the updated known values to the bookmark's draft.
 func (p *planner) selectValues(ctx context.Context) (*bookmarkpb.NewValues, error) {
 	inputs, err := p.readValueSource(ctx)
 	if err != nil {
@@ -137,7 +138,7 @@ func valuesOf(columns []string) string {
 // readValueSource lists and sniffs the whole source. The result is nil for lists and for a table.
 func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 	src := p.spec.GetSource()
-	if l, _ := p.lakes.find(ctx, src, p.source); l != nil || len(src.GetLists()) > 0 { // readInput has seen the error
+	if l, _ := p.lakes.find(ctx, src, p.source); l != nil || len(src.GetLists()) > 0 { // readInput has already checked the error
 		return nil, cmp.Or(p.readSource(ctx), p.countLakeRows(ctx))
 	}
 	p.source.NoMembers = "--incremental with --each-line"
@@ -161,8 +162,8 @@ func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 	return listing.Inputs, p.checkFormatOptions(src, p.plan.GetFormat())
 }
 
-// finishedRecords returns the files that have records, without a last one that may still be written. Half a value
-// must not run.
+// finishedRecords returns the files that have records. It cuts off a file's last record if that may still be
+// incomplete, so that the program never runs with half a value.
 func (p *planner) finishedRecords(ctx context.Context, files []*workpb.Fragment) (finished []*workpb.Fragment, _ error) {
 	s := &selector{planner: p}
 	for _, f := range files {
@@ -182,7 +183,8 @@ func (p *planner) finishedRecords(ctx context.Context, files []*workpb.Fragment)
 	return finished, nil
 }
 
-// listValues gives the source to a lister, through the steps that would precede the program in an ordinary job.
+// listValues feeds the source to a lister, through the same steps that would precede the program in an ordinary
+// job.
 func (p *planner) listValues(ctx context.Context, stage *pb.Stage, lister *command.Lister) error {
 	b := p.newBuilder()
 	step, err := commandStep(p.spec, stage, false)
@@ -240,7 +242,8 @@ func (p *planner) keepValueFiles(ctx context.Context, inputs *source.Inputs) err
 	})
 }
 
-// checkValueStage refuses a plan in which a failed value would have no position, and so would count as done.
+// checkValueStage refuses a plan in which a failed value would have no position. Such a value would wrongly count
+// as done.
 func (p *planner) checkValueStage() error {
 	first := p.plan.GetStages()[0]
 	if !p.knowsByValue() || first.GetCalls().GetMayStop() && first.GetSteps()[0].GetCommand().GetEach() {

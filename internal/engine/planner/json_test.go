@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// repeated joins n texts that are made from their numbers.
+// repeated joins the results of text for n consecutive numbers.
 func repeated(n int, separator string, text func(int) string) string {
 	parts := make([]string, n)
 	for i := range parts {
@@ -22,7 +22,7 @@ func repeated(n int, separator string, text func(int) string) string {
 	return strings.Join(parts, separator)
 }
 
-// wideObject returns an object with n keys, whose values take turns.
+// wideObject returns an object with n keys, which cycle through the given values.
 func wideObject(n int, values ...string) string {
 	return "{" + repeated(n, ",", func(i int) string { return fmt.Sprintf(`"k%d":%s`, i, values[i%len(values)]) }) + "}"
 }
@@ -52,7 +52,8 @@ func jsonSamples(keywords [][]string) []string {
 	return texts
 }
 
-// Times with a zone, and dates that aren't ISO 8601, differ: see TestDetectJSON in package reader.
+// Our types differ from DuckDB's for times with a zone, and for dates that aren't ISO 8601. See TestDetectJSON in
+// package reader.
 func TestJSONColumnsAreThoseOfDuckDB(t *testing.T) {
 	db, err := duckdb.OpenUnlocked()
 	if err != nil {

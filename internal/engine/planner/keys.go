@@ -8,11 +8,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A query that needs an earlier stage's output by a key is planned with a copy: a stage that reads the
-// output, and writes it again with the key. When all readers are known, the earlier stage writes the key
-// itself if it can. All queries that need this key then read its partitions, and their copies are removed.
+// If a query needs an earlier stage's output partitioned by a key, it is first planned with a copy: a stage that
+// reads the output, and writes it again with the key. Once all readers are known, the earlier stage writes the key
+// itself if it can. All queries that need this key then read that stage's partitions, and their copies are
+// removed.
 
-// reuseKeys removes the copies for which another output has the key.
+// reuseKeys removes each copy whose key another output can provide.
 func (b *builder) reuseKeys() {
 	if len(b.copies) == 0 {
 		return
@@ -30,8 +31,8 @@ func (b *builder) reuseKeys() {
 	b.reorder(needed)
 }
 
-// writersWith returns the stages that must have the same key as a stage: the two that write an iteration's
-// state, or only the stage itself.
+// writersWith returns the stages that must use the same key as the given stage. For an iteration's state, these
+// are the two stages that write it. Otherwise it is only the stage itself.
 func (b *builder) writersWith(n uint32) []uint32 {
 	for _, step := range b.repeats() {
 		if n == step.GetBefore() || n == step.GetAfter() {
@@ -41,8 +42,8 @@ func (b *builder) writersWith(n uint32) []uint32 {
 	return []uint32{n}
 }
 
-// copiesOf returns the copies of a stage's output that can be removed. A copy beyond a ReplanStep stays,
-// because a new plan may not have it, and must begin with the same stages.
+// copiesOf returns the removable copies of a stage's output. A copy after a ReplanStep is not removable: a new
+// plan may not have that copy, but must begin with the same stages.
 func (b *builder) copiesOf(from uint32) []uint32 {
 	return slices.DeleteFunc(b.readersOf(from), func(n uint32) bool {
 		stage, readers := b.stages[n-1], b.readersOf(n)
@@ -58,7 +59,7 @@ func (b *builder) replansBetween(from, to uint32) bool {
 	})
 }
 
-// giveKey makes the writers of a table add the key of most of its copies.
+// giveKey makes the stages that write a table add the key that most of the table's copies use.
 func (b *builder) giveKey(writers []uint32) {
 	byKey, key := map[string][]uint32{}, ""
 	for _, w := range writers {
@@ -72,7 +73,9 @@ func (b *builder) giveKey(writers []uint32) {
 	if key == "" {
 		return
 	}
-	var others []uint32 // the readers of the state before a round also get the outputs of the state after it
+	// The readers accumulate across writers: a reader of the state before a round also gets the outputs of the
+	// state after it.
+	var others []uint32
 	for _, w := range writers {
 		others = slices.DeleteFunc(append(others, b.readersOf(w)...), func(n uint32) bool { return slices.Contains(byKey[key], n) })
 		if !b.mayTakeKey(w, others) {
@@ -99,7 +102,7 @@ func (b *builder) mayTakeKey(n uint32, others []uint32) bool {
 	return len(others) == 0 || b.isUnordered(n)
 }
 
-// isUnordered reports whether the order of a stage's records is that of a hash exchange, which means nothing.
+// isUnordered reports whether a stage's records are in the order of a hash exchange, which is arbitrary.
 func (b *builder) isUnordered(n uint32) bool {
 	stage := b.stages[n-1]
 	isOther := func(step *workpb.Step) bool { return step.GetSql() == nil }
@@ -109,7 +112,8 @@ func (b *builder) isUnordered(n uint32) bool {
 	return stage.GetReads()[0].GetMode() == workpb.ReadMode_READ_MODE_HASH
 }
 
-// shareCopies replaces each copy of a stage's output by an earlier one that has its key and its columns.
+// shareCopies replaces each copy of a stage's output by an earlier copy that has the same key and the needed
+// columns.
 func (b *builder) shareCopies(from uint32) {
 	copies := b.copiesOf(from)
 	for i, n := range copies {

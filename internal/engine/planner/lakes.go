@@ -19,10 +19,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// lakes has the Delta and Iceberg tables of one planning. Each has one snapshot, however often the job names it.
+// lakes holds the Delta and Iceberg tables of the job being planned. Each table is read at one snapshot, no matter
+// how often the job names it.
 type lakes struct {
-	plan   *workpb.Plan            // gets the snapshots
-	pinned []*workpb.LakeSnapshot  // by an earlier plan of the job
+	plan   *workpb.Plan            // the snapshots are added to this plan
+	pinned []*workpb.LakeSnapshot  // the snapshots that an earlier plan of the job has pinned
 	found  map[string]*source.Lake // by source; nil for other files
 	opened map[string]*snapshot    // by source.Lake.Key
 }
@@ -30,7 +31,7 @@ type lakes struct {
 // snapshot is the version of a table that a job reads.
 type snapshot struct {
 	*lake.Snapshot
-	pin   *workpb.LakeSnapshot // in the plan
+	pin   *workpb.LakeSnapshot // the snapshot's entry in the plan
 	files []*lake.File         // nil until they are listed
 }
 
@@ -94,7 +95,7 @@ func (p *planner) listLake(ctx context.Context, l *source.Lake) (*snapshot, []*l
 	return s, s.files, err
 }
 
-// listLakeTable is listTables for one table. It leaves the table alone if that is no Delta or Iceberg table.
+// listLakeTable is like listTables, for one table. It does nothing unless the table is a Delta or Iceberg table.
 func (p *planner) listLakeTable(ctx context.Context, t *workpb.Table, o source.Options) error {
 	l, err := p.lakes.find(ctx, t.GetSource(), o)
 	if l == nil {
@@ -143,7 +144,8 @@ func (p *planner) readLake(ctx context.Context, l *source.Lake) error {
 	return p.placeOutputs(read.Fragments)
 }
 
-// describeSnapshot says what a user needs to choose an older version, or a filter that skips files.
+// describeSnapshot describes a snapshot, with the details that a user needs to choose an older version or to write
+// a filter that skips files.
 func describeSnapshot(name string, s *lake.Snapshot) string {
 	text := fmt.Sprintf("%s is read at version %d", name, s.Version)
 	if !s.Time.IsZero() {
@@ -155,14 +157,15 @@ func describeSnapshot(name string, s *lake.Snapshot) string {
 	return text
 }
 
-// keepLakeFiles sets the plan's fragments. A plan needs one, also for a table without rows.
+// keepLakeFiles sets the plan's fragments. A plan needs at least one fragment, even for a table without rows.
 func (p *planner) keepLakeFiles(fragments []*workpb.Fragment) {
 	if p.plan.Fragments = fragments; len(fragments) == 0 {
 		p.plan.Fragments = source.NoLakeFile()
 	}
 }
 
-// checkLakeOptions refuses a job that takes a table for its files.
+// checkLakeOptions refuses options that make sense only for plain files, if the source is a Delta or Iceberg
+// table.
 func (p *planner) checkLakeOptions(l *source.Lake) error {
 	if f := p.spec.GetSource().GetFormat(); f != l.Format && f != pb.Format_FORMAT_UNSPECIFIED && f != pb.Format_FORMAT_PARQUET {
 		return processor.Fatal("%s is an Iceberg table, and not %s: leave out the format", l.Name, formats.Of(f).Title)

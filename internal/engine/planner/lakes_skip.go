@@ -20,18 +20,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A table's log has the partition values and statistics of its files, so the planner skips files without
-// opening any. It tests the comparisons that DuckDB pushes into its scans against both, and then lets DuckDB
-// evaluate the other conditions on partition columns, such as year(day) = 2026.
+// A table's log has the partition values and statistics of its files, so the planner can skip files without
+// opening them. First it tests the comparisons that DuckDB pushes into its scans against those values and
+// statistics. Then it lets DuckDB evaluate the other conditions on partition columns, such as year(day) = 2026.
 
-// skipLakeFiles drops the files that a query doesn't need, of the tables that only this query reads.
+// skipLakeFiles drops the files that a query doesn't need. It considers only the tables that no other query reads.
 func (b *builder) skipLakeFiles(ctx context.Context, query string, d *derive.Derivation) {
 	readers := b.lakesOfQuery()
 	filters := func(word string) bool { return sqlname.Equal(word, "where") || sqlname.Equal(word, "on") }
 	if isOneQuery := !d.PerMicroBatch && len(d.Before) == 0; len(readers) == 0 || !isOneQuery || !script.Mentions(query, filters) {
 		return
 	}
-	scans, now := b.scansOf(ctx, d) // without scans, all rows count
+	scans, now := b.scansOf(ctx, d) // if scans is nil, all rows are needed
 	for _, files := range readers {
 		all, table := files.plan.GetFragments(), &derive.Relation{Name: files.tableName, Columns: files.columns}
 		if b.isInput(files) {
@@ -79,7 +79,7 @@ func (b *builder) selectionOf(of *planner, scans bound.Scans, d *derive.Derivati
 	return scans.Selection(name, columns, func(c *workpb.Column) bool { return format.Find(of.plan.GetColumns(), c.GetName()) != nil })
 }
 
-// lakesOfQuery returns the planners of the Delta and Iceberg tables that nothing reads but the current query.
+// lakesOfQuery returns the planners of the Delta and Iceberg tables that only the current query reads.
 func (b *builder) lakesOfQuery() (readers []*planner) {
 	if b.lake != nil && b.flow.source && b.graph.source.readers == 1 {
 		readers = append(readers, b.planner)
@@ -96,8 +96,9 @@ func (b *builder) lakesOfQuery() (readers []*planner) {
 	return readers
 }
 
-// filterPartitions returns the files whose partition values pass a condition, and the files that lack a value. If the
-// condition fails on a value, all are kept. DuckDB gets the values as JSON, because VALUES is slow for many rows.
+// filterPartitions returns the files whose partition values pass a condition, and the files that lack a value. If
+// evaluating the condition causes an error, all files are kept. DuckDB gets the values as JSON, because VALUES is
+// slow for many rows.
 func (p *planner) filterPartitions(ctx context.Context, fragments []*workpb.Fragment, condition string, now int64) []*workpb.Fragment {
 	var columns []string
 	for i, name := range p.lake.PartitionBy {
@@ -109,7 +110,7 @@ func (p *planner) filterPartitions(ctx context.Context, fragments []*workpb.Frag
 			rows = append(rows, append([]*string{new(strconv.Itoa(i))}, values...))
 		}
 	}
-	encoded, _ := json.Marshal(rows) // it has only text
+	encoded, _ := json.Marshal(rows) // can't fail: the rows are text
 	failing, err := p.queries.RowsAt(duckdb.WithoutLimit(ctx), now, fmt.Sprintf(
 		`SELECT "file/index" FROM (SELECT texts[1] AS "file/index", %s FROM unnest(from_json(%s, '[["VARCHAR"]]')) t(texts)) WHERE (%s) IS NOT TRUE`,
 		strings.Join(columns, ", "), duckdb.QuoteString(string(encoded)), condition))

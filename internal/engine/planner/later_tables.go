@@ -18,13 +18,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A table is listed before any stage runs, so it lacks the files that an earlier stage writes into it. Only the
-// user's code knows where it writes. So a worker lists such tables again after it has run that code.
+// A table is listed before any stage runs, so the listing lacks any files that an earlier stage writes into the
+// table. The planner can't know where the user's code writes. So after a worker has run that code, it lists such
+// tables again to detect changes.
 
-// ownFilesAdvice says how a stage gets the files of an earlier one.
+// ownFilesAdvice tells the user how to pass files from one stage to a later stage.
 const ownFilesAdvice = "tables are listed before the job starts, so let a program write to {out}, and read its files with FROM input, or run two jobs"
 
-// tablesAfter returns the tables of files that a stage after one of the job's stages reads.
+// tablesAfter returns the tables of files that are read by the stages after the given one.
 func (b *builder) tablesAfter(s *pb.Stage) (tables []*workpb.Table) {
 	all := jobspec.Stages(b.spec)
 	for _, later := range all[slices.Index(all, s)+1:] {
@@ -37,7 +38,8 @@ func (b *builder) tablesAfter(s *pb.Stage) (tables []*workpb.Table) {
 	return tables
 }
 
-// watchLaterTables makes the current stage check that one of the job's stages leaves the later ones' tables alone.
+// watchLaterTables makes the current stage check that the user's stage s doesn't change the tables that later
+// stages read.
 func (b *builder) watchLaterTables(s *pb.Stage) {
 	if s.GetSql() != "" || b.spec.GetFollow() != nil || b.current == nil {
 		return

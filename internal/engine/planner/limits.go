@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The steps of one stage each have their own rate and timeout. But the coordinator counts and repeats whole
-// batches, so a step with another concurrency or other retries gets a stage of its own.
+// The steps of one stage can each have their own rate and timeout. But the coordinator counts and retries whole
+// batches, so a step with a different concurrency or different retries gets its own stage.
 
 // limits returns the limits that shape the plan.
 func (p *planner) limits() jobspec.StepLimits {
@@ -22,7 +22,7 @@ func (p *planner) limits() jobspec.StepLimits {
 	return jobspec.AllLimits(p.spec)
 }
 
-// admitsLimits reports whether the steps of the current stage have the concurrency and the retries of the user's
+// admitsLimits reports whether the steps of the current stage have the same concurrency and retries as the user's
 // stage that is being added.
 func (b *builder) admitsLimits() bool {
 	all := b.limits()
@@ -33,8 +33,9 @@ func (b *builder) admitsLimits() bool {
 	})
 }
 
-// separateLimits begins a new stage unless the current one admits the limits of the next step. A new stage has other
-// batches, so it doesn't do that if the result depends on them. See checkLimits for that case.
+// separateLimits begins a new stage unless the current stage admits the limits of the next step. A new stage would
+// have different batch boundaries, so it is not begun if the result depends on them. checkLimits handles that
+// case.
 func (b *builder) separateLimits() {
 	switch {
 	case b.admitsLimits(), b.spec.GetFollow() != nil, b.keepsItems():

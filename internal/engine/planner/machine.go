@@ -22,12 +22,13 @@ const (
 	// trialBytes is the input size from which a partial query is tried on trialRows records first.
 	trialBytes = 256 << 20
 	trialRows  = 20_000
-	// leastShrinking is how many records a partial must turn into one row to be worth its merge.
+	// leastShrinking is the minimum ratio of input records to partial rows at which splitting a query is worth the
+	// merge.
 	leastShrinking = 3
 )
 
-// whyOneQuery returns why a query with partials should be one batch; empty if it should be split.
-// Tables are its input and the other tables.
+// whyOneQuery returns the reason to run a query with partials as one batch, or "" if it should be split. The
+// argument tables holds the query's input, followed by its other tables.
 func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) string {
 	switch reason := b.whyOneQueryBySize(tables); {
 	case b.isSmall():
@@ -67,7 +68,7 @@ func (b *builder) mayBeOneBatch() bool {
 // trial returns the number of rows that a partial query gives for the first records. It returns 0 if the
 // query fails, which the job then reports.
 func (b *builder) trial(ctx context.Context, d *derive.Derivation) int64 {
-	if b.deps.Try == nil || !d.MergesRows() || b.isRemoteParquet(b.plan) { // which would be fetched whole
+	if b.deps.Try == nil || !d.MergesRows() || b.isRemoteParquet(b.plan) { // a trial would fetch a remote Parquet file whole
 		return 0
 	}
 	var splits []*workpb.Split

@@ -64,13 +64,14 @@ func (b *builder) addGroups(ctx context.Context, names []string) error {
 		return err
 	}
 	sorted := lastOf(b.current.GetSteps()).GetSql()
-	sorted.Query, sorted.Result = appendKey(sorted.GetQuery(), keys), nil // the step finds them
+	// Leave Result empty. The step finds the result's columns when it runs.
+	sorted.Query, sorted.Result = appendKey(sorted.GetQuery(), keys), nil
 	b.add(&workpb.Step{Processor: &workpb.Step_Group{Group: &workpb.GroupStep{}}}, "", records(nil))
 	return nil
 }
 
-// keptFlow returns the output of a filter, or of a function that sets a column. Declared has that column, if its
-// type is known.
+// keptFlow returns the output of a filter, or of a function that sets a column. The argument declared holds that
+// column, if its type is known.
 func (b *builder) keptFlow(o *pb.PythonOptions, declared []*workpb.Column) (flow, error) {
 	out := records(b.flow.shownColumns())
 	out.raw, out.varies = b.flow.raw, b.flow.varies
@@ -96,7 +97,8 @@ func (b *builder) keptFlow(o *pb.PythonOptions, declared []*workpb.Column) (flow
 	return out, nil
 }
 
-// hasLines reports whether a Python function gets a str for a record that has only the column line.
+// hasLines reports whether a Python function gets each record as a str. That applies to records whose only column
+// is "line".
 func (b *builder) hasLines() bool {
 	return b.flow.lines || b.flow.format == pb.Format_FORMAT_LINES || b.input.stage.GetCommand() != ""
 }

@@ -5,11 +5,11 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// admitsNeeds reports whether the current stage's leases can also have the GPUs and labels of the user's
-// stage that is being added.
+// admitsNeeds reports whether the user's stage that is being added can join the current stage, given the GPUs and
+// labels that it needs.
 func (b *builder) admitsNeeds() bool {
 	own := needs.OfSpec(b.last.stage)
-	if own != nil && b.current.GetCalls().GetShared() && !b.isOneBatch() { // most of its leases have no slot
+	if own != nil && b.current.GetCalls().GetShared() && !b.isOneBatch() { // most leases of a shared stage have no slot of their own
 		return false
 	}
 	return needs.Of(b.current).Admits(own)

@@ -14,15 +14,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An object that a query's condition on folders leaves out should cost no request. But only the files'
-// columns prove what the condition means. So the planner first holds back the objects that the condition
-// seems to leave out, and finds the columns in the others. If leaveOut then doesn't agree, planning starts
-// again with all objects. The same holds for each other table that only one query reads.
+// If a query's condition on folders excludes an object, that object should cost no request. But what the condition
+// means depends on the files' columns, which are not known yet. So the planner first holds back the objects that
+// the condition seems to exclude, and detects the columns from the other objects. If leaveOut then disagrees,
+// planning restarts with all objects. The same applies to every other table that only one query reads.
 
-// errHeldBack ends a planning that has held back objects which the job needs.
+// errHeldBack aborts planning if it has held back objects that the job needs.
 var errHeldBack = errors.New("the plan lacks some objects")
 
-// holdBack moves the objects that the first query seems not to need from the plan to p.heldBack.
+// holdBack finds the objects that the first query doesn't seem to need, and moves them from the plan to
+// p.heldBack.
 func (p *planner) holdBack(ctx context.Context) {
 	src, fragments := p.spec.GetSource(), p.plan.GetFragments()
 	needsAll := p.opensAll || src.GetUnionByName() || p.sourceToSniff().GetFormat() == pb.Format_FORMAT_FILES
@@ -36,7 +37,7 @@ func (p *planner) holdBack(ctx context.Context) {
 	if condition := derive.LikelyFileCondition(ctx, p.queries, p.onlyQuery(), p.tableName, append(format.NamesOf(folders), "filename")); condition != "" {
 		p.plan.Fragments, p.heldBack = p.filterFiles(ctx, fragments, folders, condition, p.clock())
 	}
-	if len(p.plan.Fragments) == 0 { // one file gives the columns
+	if len(p.plan.Fragments) == 0 { // keep one file, which provides the columns
 		p.plan.Fragments, p.heldBack = fragments[:1], fragments[1:]
 	}
 }
@@ -122,8 +123,8 @@ func (p *planner) holdingTables() (holding []*planner) {
 
 func (p *planner) holdsBack() bool { return len(p.heldBack) > 0 || len(p.holdingTables()) > 0 }
 
-// withMoreObjects returns a new planner of the same job. It holds back nothing of the tables or, if they have
-// held back nothing, nothing at all.
+// withMoreObjects returns a new planner for the same job that holds back fewer objects. If the tables have held
+// back objects, the new planner opens all objects of the tables. Otherwise it holds back nothing at all.
 func (p *planner) withMoreObjects() *planner {
 	again := newPlanner(p.job, p.deps)
 	again.opensTables, again.opensAll = true, len(p.holdingTables()) == 0
@@ -137,8 +138,8 @@ func (p *planner) assumesObjects() bool {
 	return slices.ContainsFunc(p.plan.GetFragments(), (*workpb.Fragment).GetAssumed)
 }
 
-// leastObjectBytes is the least batch of objects. A batch waits for its first request, and the proof of its
-// cut may read 16 MiB, which should be its own.
+// leastObjectBytes is the minimum size of a batch that reads objects. A batch must wait for its first request. It
+// may also read 16 MiB to verify where it is cut, and those bytes should lie within the batch.
 const leastObjectBytes = 20 << 20
 
 // enlargeBatches gives large batches to the stages that scan objects, unless they run the user's code, which

@@ -11,14 +11,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file finds the options without effect that jobspec.Check can't see, because that takes the parsed
-// queries or the detected formats.
+// This file detects options that have no effect. jobspec.Check can't detect these, because it has neither the
+// parsed queries nor the detected formats.
 
-// checkOptions refuses the format options that suit none of their files, and notes the unused tables. All
+// checkOptions refuses a format option that applies to none of the files, and adds notes about unused tables. All
 // stages must have been added.
 func (p *planner) checkOptions() error {
 	given := p.job.GetSpec()
-	var shared []pb.Format // of the files that get the source's options
+	var shared []pb.Format // the formats of the files that get the source's options
 	if !p.readsNothing() {
 		shared = append(shared, p.plan.GetFormat())
 	}
@@ -49,7 +49,7 @@ func (p *planner) formatOfTable(t *workpb.Table) (f pb.Format, isRead bool) {
 	return t.GetFiles().GetFormat(), t.GetFiles() != nil
 }
 
-// noteUnused warns of a table, unless a call such as read_csv reads its files under another name.
+// noteUnused warns about an unused table, unless a call such as read_csv reads its files under another name.
 func (p *planner) noteUnused(t *workpb.Table) {
 	hasItsFiles := func(other *workpb.Table) bool {
 		return slices.Contains(other.GetSource().GetFiles(), t.GetSource().GetFiles()[0])
@@ -59,7 +59,7 @@ func (p *planner) noteUnused(t *workpb.Table) {
 	}
 }
 
-// checkFormatOptions refuses an option that applies to none of some formats.
+// checkFormatOptions refuses an option that applies to none of the given formats.
 func (p *planner) checkFormatOptions(options *pb.Source, read ...pb.Format) error {
 	hasText := slices.ContainsFunc(read, func(f pb.Format) bool { return formats.Of(f).Types != formats.Stored })
 	hasLines := slices.ContainsFunc(read, func(f pb.Format) bool { return !formats.Of(f).HasColumns() })

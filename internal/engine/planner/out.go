@@ -20,13 +20,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The file at a program's {out} never goes into the store. It becomes the item's output, or the next step gets it
-// on the same worker, in a batch of that one item. Only its text or its records can reach another stage.
+// The file that a program writes to {out} never goes into the store. Either it becomes the item's output, or the
+// next step gets it on the same worker, in a batch with just that item. Only the file's text or records can reach
+// another stage.
 
 // keepsItems reports whether the next step must run in the batches of the current stage.
 func (b *builder) keepsItems() bool { return b.hasOutputNames || b.flow.made != nil }
 
-// itemsOf describes the items of a program that reads the flow. It returns false if only its worker will know them.
+// itemsOf describes the items of a program that reads the flow. It returns false if the items won't be known until
+// the program runs.
 func (b *builder) itemsOf(s *pb.Stage) (_ placeholder.Items, known bool) {
 	switch {
 	case b.flow.made != nil:
@@ -47,7 +49,7 @@ type madeFiles struct {
 	known bool // see itemsOf
 }
 
-// useOf returns what happens to the {out} of a stage's program, which may be nil.
+// useOf returns what happens to the {out} of a stage's program. The argument out may be nil.
 func (b *builder) useOf(out *placeholder.Out) workpb.OutUse {
 	switch next := b.next; {
 	case out == nil:
@@ -108,7 +110,8 @@ func (b *builder) planPlaceholders(s *pb.Stage, step *workpb.CommandStep, column
 	return out, nil
 }
 
-// formatOf returns the format in which the next step gets the files at an {out}; unspecified if their text decides.
+// formatOf returns the format in which the next step gets the files at an {out}. It is unspecified if the format
+// must be detected from the files' text.
 func formatOf(out *placeholder.Out) pb.Format {
 	called := source.FormatCalled("out" + out.FileExtension)
 	if formats.Of(called).Binary() || source.HasNoRecords(out.FileExtension) {
@@ -117,8 +120,8 @@ func formatOf(out *placeholder.Out) pb.Format {
 	return called
 }
 
-// checkOut refuses an {out} that has nowhere to go, or whose options would have no effect. The error continues a
-// sentence about the command.
+// checkOut refuses an {out} that has no destination, or whose options would have no effect. The error's text is
+// meant to continue a sentence about the command.
 func (b *builder) checkOut(s *pb.Stage, use workpb.OutUse, out *placeholder.Out) error {
 	to, options, isResult := b.spec.GetSink(), s.GetCommandOptions(), use == workpb.OutUse_OUT_USE_RESULT
 	if out == nil {
@@ -142,7 +145,7 @@ func (b *builder) checkOut(s *pb.Stage, use workpb.OutUse, out *placeholder.Out)
 	return nil
 }
 
-// addFileRuns adds a program that runs for each file that the previous one has made.
+// addFileRuns adds a program that runs once for each file that the previous program has written.
 func (b *builder) addFileRuns(ctx context.Context, s *pb.Stage) error {
 	if err := b.prepareCalls(caller{timed: b.current.GetCalls() != nil, program: true, wholeBatch: true}); err != nil {
 		return err

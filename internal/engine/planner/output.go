@@ -24,7 +24,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// look looks at the output folder, and gives the job the partition columns of the files that it adds to.
+// look inspects the output folder. If the job adds to existing files, it gives the job their partition columns.
 func (p *planner) look(ctx context.Context) (err error) {
 	files := p.spec.GetSink().GetFiles()
 	if files == nil {
@@ -66,8 +66,8 @@ func (p *planner) takePartitions() error {
 	return nil
 }
 
-// adviseOnOutput fits the advice for an output that is not empty to the job, and to what the output holds. If a
-// run with --store is repeated, appending would add the earlier records again.
+// adviseOnOutput tailors the advice in an "output is not empty" error to the job and to the output's content. For
+// example, if a run with --store is repeated, appending would add the earlier records again.
 func (p *planner) adviseOnOutput(ctx context.Context, err error) error {
 	failed, ok := errors.AsType[*processor.Failure](err)
 	if !ok {
@@ -123,8 +123,8 @@ func (b *builder) resultFormat(ctx context.Context) (pb.Format, error) {
 	return want, b.planFiles(ctx, want)
 }
 
-// impliedFormat returns the format of a folder's new files, if the job names none. A program's lines stay
-// unchanged in any text format.
+// impliedFormat returns the format of a folder's new files, if the job names no format. A program's lines are
+// written unchanged in any text format.
 func (b *builder) impliedFormat() pb.Format {
 	files := b.spec.GetSink().GetFiles()
 	called := source.FormatWritten(files.GetExtension())
@@ -149,7 +149,7 @@ func (b *builder) impliedFormat() pb.Format {
 		return pb.Format_FORMAT_LINES
 	case formats.Of(f).InputOnly, b.database != nil && files.GetDefaultFormat() == pb.Format_FORMAT_UNSPECIFIED:
 		return pb.Format_FORMAT_PARQUET
-	case f == pb.Format_FORMAT_WEBDATASET: // few results are samples
+	case f == pb.Format_FORMAT_WEBDATASET: // don't default to WebDataset: few results have the form of samples
 		return cmp.Or(files.GetDefaultFormat(), pb.Format_FORMAT_PARQUET)
 	default:
 		return f
@@ -162,7 +162,7 @@ func (b *builder) passesText(want pb.Format) bool {
 	return b.flow.isText() && unchanged && len(b.spec.GetSink().GetFiles().GetPartitionBy()) == 0
 }
 
-// suits reports whether files of a format can hold a result. A program's lines may be any text.
+// suits reports whether files of a format can hold a result. A program's lines fit any text format.
 func (b *builder) suits(file, result pb.Format) bool {
 	return file == result || result == pb.Format_FORMAT_LINES && b.passesText(result) && formats.Of(file).Text
 }
@@ -209,12 +209,12 @@ func (b *builder) planFiles(ctx context.Context, want pb.Format) (err error) {
 	return b.fitTo(ctx, step)
 }
 
-// convertsText reports whether a program's CSV or JSON becomes records, to get the files' columns or delimiter.
-// The commit checks other text.
+// convertsText reports whether a program's CSV or JSON is converted to records, so that it gets the columns or the
+// delimiter of the output's files. Text that is not converted is checked by the commit.
 func (b *builder) convertsText(step *workpb.EncodeStep) bool {
 	isHeld := func(c *workpb.Column) bool { return b.held != nil && format.Find(b.held.Columns, c.GetName()) != nil }
 	sharesColumns := slices.ContainsFunc(b.flow.columns, isHeld)
-	if b.job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED { // a retry reads the batches that the earlier plan has made
+	if b.job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
 		sharesColumns = b.before.GetFileEncoding().GetExisting() != nil
 	}
 	isDeclared := b.flow.isProgramTable() && len(b.flow.columns) > 0 && step.GetFormat() == b.flow.format
@@ -222,8 +222,9 @@ func (b *builder) convertsText(step *workpb.EncodeStep) bool {
 	return isDeclared && needsRecords
 }
 
-// extension returns the job's extension for numbered files, or that of the folder's files, of the folder's own
-// name, or of the format. So a pattern that finds the old files also finds the new ones.
+// extension returns the extension for the output's numbered files. It prefers the job's extension, then the one of
+// the folder's existing files, then the one in the folder's own name, and finally the format's. So a pattern that
+// matches the old files also matches the new ones.
 func (b *builder) extension(want pb.Format) string {
 	files := b.spec.GetSink().GetFiles()
 	model := location.Clean(files.GetFolder())
@@ -237,13 +238,14 @@ func (b *builder) extension(want pb.Format) string {
 		return files.GetExtension()
 	case !b.suits(source.FormatWritten(model), want):
 		ext = cmp.Or(formats.Of(want).PartExtension, ".txt")
-	case b.held != nil && want == pb.Format_FORMAT_PARQUET && slices.Contains([]string{".snappy", ".zstd", ".gz"}, codec): // Spark's names
+	case b.held != nil && want == pb.Format_FORMAT_PARQUET && slices.Contains([]string{".snappy", ".zstd", ".gz"}, codec): // Spark's naming
 		ext = codec + ext
 	}
 	return ext + suffix
 }
 
-// compress settles the compression, which must be that of the folder's files. It returns the extension for it.
+// compress chooses the compression, which must match the folder's existing files. It returns the extension for
+// that compression.
 func (b *builder) compress(step *workpb.EncodeStep, ext string) (string, error) {
 	files, row := b.spec.GetSink().GetFiles(), formats.Of(step.GetFormat())
 	named, plain := jobspec.CompressionOf(ext)
@@ -293,7 +295,8 @@ func otherCompression(theirs, own string) error {
 	return format.Misfit("their compression is %s, and the job asks for %s; name no compression", theirs, own)
 }
 
-// copySpec lets the planner change its spec. The stages stay shared, because they are told apart by address.
+// copySpec copies p.spec, so that the planner can change it. The stages are not copied, because they are
+// identified by their pointers.
 func (p *planner) copySpec() {
 	stages := p.spec.Stages
 	p.spec = proto.CloneOf(p.spec)

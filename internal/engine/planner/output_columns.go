@@ -19,8 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// fitTo tells a step the dialect and the columns of the folder's files. It refuses known columns that can't fit
-// them. The step checks the others, and the values.
+// fitTo gives a step the dialect and the columns of the folder's existing files. It refuses any known result
+// columns that can't fit those files. The step itself checks the remaining columns, and the values.
 func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error) {
 	step.Existing = &workpb.ExistingFiles{Digest: b.held.Digest()}
 	if err := b.takeDialect(step); err != nil {
@@ -41,7 +41,8 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 	}
 	files.describeExisting(ctx, step)
 	b.takeVariants(files, step.GetExisting())
-	noLines := b.plan.GetFormat() == pb.Format_FORMAT_CSV && len(b.detected) == 0 // the columns are made up
+	// The columns of an empty CSV are only placeholders.
+	noLines := b.plan.GetFormat() == pb.Format_FORMAT_CSV && len(b.detected) == 0
 	if len(b.flow.columns) == 0 || noLines {
 		return nil
 	}
@@ -55,7 +56,8 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 	return format.CheckFit(step, b.flow.columns, b.mayBeNull)
 }
 
-// takeVariants adds to each column's type the variant that all files of the folder have: see format.VariantOf.
+// takeVariants appends a variant to each column's type if all files of the folder use that variant. See
+// format.VariantOf.
 func (b *builder) takeVariants(files *planner, existing *workpb.ExistingFiles) {
 	for _, c := range existing.GetColumns() {
 		switch variant := files.recorded(func(s *source.Shape) string { return s.Variants[c.GetName()] }); {
@@ -82,7 +84,8 @@ func (b *builder) noteZones(files *planner) {
 	}
 }
 
-// notePadding notes a column of integers whose folders have names such as month=01, which no integer matches.
+// notePadding warns about an integer column whose existing folders have zero-padded names such as month=01. An
+// integer never produces such a name.
 func (b *builder) notePadding(c *workpb.Column, names []string) {
 	isPadded := func(name string) bool {
 		return len(name) > 1 && name[0] == '0' && strings.Trim(name, "0123456789") == ""
@@ -113,7 +116,8 @@ func (p *planner) describeExisting(ctx context.Context, step *workpb.EncodeStep)
 	for _, c := range p.sniffed.Columns {
 		typ := c.GetType()
 		stored := p.recorded(func(s *source.Shape) string { return format.Find(s.Columns, c.GetName()).GetType() })
-		if !p.isUntyped(c) && stored != "TIMESTAMP_MS" { // DuckDB reads microseconds, but Polars needs one unit in all files
+		// Keep TIMESTAMP_MS. DuckDB reads it as microseconds, but Polars needs the same unit in all files.
+		if !p.isUntyped(c) && stored != "TIMESTAMP_MS" {
 			typ = cmp.Or(format.Find(p.plan.GetColumns(), c.GetName()).GetType(), typ)
 		}
 		existing.Columns = append(existing.Columns, &workpb.Column{Name: c.GetName(), Type: typ})
@@ -128,8 +132,8 @@ func (p *planner) describeExisting(ctx context.Context, step *workpb.EncodeStep)
 	}
 }
 
-// mayBeNull reports whether a type may be that of a column without values: the type of NULL in a query, or the
-// guess for an empty column of text.
+// mayBeNull reports whether a column of the given type might have only NULLs. That is possible for the type that a
+// query gives to NULL, and for the type that was guessed for an empty text column.
 func (p *planner) mayBeNull(typ string) bool {
 	for _, c := range p.detected {
 		if c.Empty && c.Type == typ {

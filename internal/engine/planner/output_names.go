@@ -53,7 +53,7 @@ func (p *planner) nameFiles(ctx context.Context) error {
 		outputs[i] = sink.NameOf(p.outputName(), f, i, p.plan.GetInputFolder())
 	}
 	skipped, err := p.checkOutputs(ctx, outputs)
-	if !slices.Contains(skipped, true) || p.hasPlaceholder("{#}") { // the numbers must stay, so only the workers skip
+	if !slices.Contains(skipped, true) || p.hasPlaceholder("{#}") { // {#} must not change, so keep all files and let the workers skip them
 		return err
 	}
 	p.plan.Fragments = nil
@@ -62,14 +62,14 @@ func (p *planner) nameFiles(ctx context.Context) error {
 			p.plan.Fragments = append(p.plan.Fragments, f)
 		}
 	}
-	if len(p.plan.Fragments) == 0 { // a plan needs a file, which its worker skips
+	if len(p.plan.Fragments) == 0 { // a plan needs at least one file; the worker will skip it
 		p.plan.Fragments = files[:1]
 	}
 	return err
 }
 
-// withoutOutputs leaves out the input files that are the outputs of others, if the job skips existing ones. Each
-// further run would otherwise convert them again.
+// withoutOutputs drops the input files that are themselves outputs of other input files, if the job skips existing
+// outputs. Otherwise every further run would convert them again.
 func (p *planner) withoutOutputs(files []*workpb.Fragment) []*workpb.Fragment {
 	if !jobspec.SkipsExisting(p.realSpec()) || len(p.source.Uploads.Inputs()) > 0 {
 		return files
@@ -99,16 +99,16 @@ func (p *planner) withoutOutputs(files []*workpb.Fragment) []*workpb.Fragment {
 	return others
 }
 
-// namesOutputs reports whether the output files are named after a stage's runs. A dry run has the first stages of its
-// real job.
+// namesOutputs reports whether the output files are named after a stage's runs. It compares stages by index,
+// because a dry run has the same first stages as its real job.
 func (p *planner) namesOutputs(s *pb.Stage) bool {
 	real := p.realSpec()
 	naming := slices.Index(real.GetStages(), jobspec.NamingStage(real))
 	return naming >= 0 && naming == slices.Index(p.spec.GetStages(), s)
 }
 
-// placeholdersOf returns all texts whose placeholders stand for the items of a stage: its command, those of the
-// programs that get its files, and the output's name.
+// placeholdersOf returns all texts whose placeholders refer to the items of a stage: the stage's command, the
+// commands of the programs that get its files, and the output's name.
 func (p *planner) placeholdersOf(s *pb.Stage) string {
 	texts, all := []string{s.GetCommand()}, jobspec.Stages(p.realSpec())
 	for i := slices.Index(jobspec.Stages(p.spec), s) + 1; i < len(all) && jobspec.FollowsOut(p.realSpec(), all[i]); i++ {
@@ -158,7 +158,7 @@ func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
 	var outputs []sink.Named
 	lister := &command.Lister{}
 	add := func(v processor.Value) error {
-		if v.Fault == "" { // otherwise its run fails
+		if v.Fault == "" { // a value with a fault needs no name, because its run fails
 			values := placeholder.Values{Whole: v.Whole, Columns: v.Columns, Number: v.Number}
 			outputs = append(outputs, sink.Named{Name: placeholder.Names(lister.Columns).OutputName(p.outputName(), values), Item: values.Describe()})
 		}
@@ -184,7 +184,8 @@ func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
 	return err
 }
 
-// checkNamedFiles fails if overwriting the output folder would remove a local file that one of a run's values names.
+// checkNamedFiles fails if overwriting the output folder would remove a local file that is named in one of a run's
+// values.
 func (p *planner) checkNamedFiles(values []string) error {
 	if !p.replacesOutput || p.before != nil || p.folder == nil {
 		return nil
@@ -199,8 +200,9 @@ func (p *planner) checkNamedFiles(values []string) error {
 	return p.folder.CheckInputs(files)
 }
 
-// checkOutputs refuses names that are invalid, shared or taken. It returns for each output whether the job skips
-// it, or nil if the job is planned again: the earlier plan's input must stay.
+// checkOutputs refuses output names that are invalid, duplicated or already taken. For each output, it returns
+// whether the job skips it. It returns nil if the job is being planned again, because the new plan must have the
+// same input as the earlier one.
 func (p *planner) checkOutputs(ctx context.Context, outputs []sink.Named) (skipped []bool, err error) {
 	p.plan.NamesChecked = true
 	if err := sink.CheckNames(outputs); err != nil || p.before != nil {

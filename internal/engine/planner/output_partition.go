@@ -18,8 +18,9 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// otherPartitions looks at the folder lake, for an output such as lake/day=2. It returns nil unless the result must
-// fit the files there. PartitionBy has only the columns below the output folder.
+// otherPartitions handles an output that is one partition of a larger folder, such as lake/day=2. It inspects the
+// files in the parent folder, here "lake". It returns nil unless the result must fit those files. The returned
+// PartitionBy has only the columns below the output folder.
 func (b *builder) otherPartitions(ctx context.Context, want pb.Format) (lake string, _ *source.Held) {
 	files := b.spec.GetSink().GetFiles()
 	namesFiles := files.GetExtension() != "" || files.GetName() != ""
@@ -29,7 +30,7 @@ func (b *builder) otherPartitions(ctx context.Context, want pb.Format) (lake str
 		return "", nil
 	}
 	survey := source.Survey{Roots: b.deps.Roots, Folder: lake, Adds: true, Replaced: func(name string) bool { return strings.HasPrefix(name, own) }}
-	held, _ := survey.Look(ctx) // the job needs no access to that folder
+	held, _ := survey.Look(ctx) // ignore errors: the job needs no access to the parent folder
 	if held == nil || len(held.PartitionBy) < len(columns) || !slices.EqualFunc(held.PartitionBy[:len(columns)], columns, sqlname.Equal) {
 		return "", nil
 	}
@@ -37,7 +38,8 @@ func (b *builder) otherPartitions(ctx context.Context, want pb.Format) (lake str
 	return lake, held
 }
 
-// splitPartition divides lake/y=1/m=2 into lake and y=1/m=2/, whose columns are y and m.
+// splitPartition splits a folder such as "lake/y=1/m=2" into "lake" and "y=1/m=2/". It also returns the
+// partition's columns, y and m.
 func splitPartition(folder string) (lake, partition string, columns []string) {
 	for lake = location.Clean(folder); location.Dir(lake) != lake; lake = location.Dir(lake) {
 		column, _, hasValue := strings.Cut(location.Base(lake), "=")
@@ -49,7 +51,8 @@ func splitPartition(folder string) (lake, partition string, columns []string) {
 	return lake, partition, columns
 }
 
-// planPartition is planFiles for one partition of a lake, whose other partitions give the columns and their types.
+// planPartition is like planFiles, for one partition of a lake. The other partitions determine the columns and
+// their types.
 func (b *builder) planPartition(ctx context.Context, want pb.Format, lake string, others *source.Held) (err error) {
 	to := b.spec.GetSink()
 	isDefault := to.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && b.held == nil && b.before == nil
@@ -73,8 +76,8 @@ func (b *builder) planPartition(ctx context.Context, want pb.Format, lake string
 	return err
 }
 
-// checkFolderColumns refuses a column such as day in lake/day=2, if only the old files or only the new ones would
-// store it. Readers would take it for NULL in the others.
+// checkFolderColumns refuses a partition column, such as day in lake/day=2, if only the old files or only the new
+// files would store it. Readers would see NULL in the files that lack it.
 func (b *builder) checkFolderColumns() error {
 	_, _, columns := splitPartition(b.spec.GetSink().GetFiles().GetFolder())
 	for _, name := range columns {

@@ -17,10 +17,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// findOutputTable gives a job the format of the table that its output folder holds, if any.
+// findOutputTable checks whether a job's output folder holds a table. If so, it sets the job's output format to
+// the table's format.
 func (p *planner) findOutputTable(ctx context.Context) error {
 	if real := p.deps.DryRunOf; real != nil && table.Detect(ctx, p.deps.Roots, real.GetSink()) == pb.Format_FORMAT_DELTA {
-		p.deps.DryRunOf = proto.CloneOf(real) // its bookmark is in the table
+		p.deps.DryRunOf = proto.CloneOf(real) // the real job's bookmark is in the table
 		p.deps.DryRunOf.Sink.Format = pb.Format_FORMAT_DELTA
 	}
 	found := table.Detect(ctx, p.deps.Roots, p.spec.GetSink())
@@ -37,7 +38,7 @@ func (p *planner) findOutputTable(ctx context.Context) error {
 	return nil
 }
 
-// lookAtTable is look for a table, which gives the job its columns and partition columns.
+// lookAtTable is like look, for an output table. The job gets the table's columns and partition columns.
 func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) {
 	found, theirs := proto.CloneOf(p.job.GetPlan().GetOutputTable()), p.job.GetPlan().GetFileEncoding().GetPartitionBy()
 	if isRunning := p.measured != nil || p.grown != nil; !isRunning { // a running job keeps the table that it has found
@@ -85,17 +86,18 @@ func (b *builder) planTable(ctx context.Context) (err error) {
 	return err
 }
 
-// tableGivesColumns reports whether a job that ends writes to a table that is older than the job.
+// tableGivesColumns reports whether a finite job writes to a table that existed before the job.
 func (b *builder) tableGivesColumns() bool {
 	exists := b.plan.GetOutputTable().GetId() != "" && b.spec.GetFollow() == nil
-	if b.job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED { // a retry reads the batches that the earlier plan has made
+	if b.job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED { // a retry must match the batches that the earlier plan has written
 		return exists && b.before.GetFileEncoding().GetExisting() != nil
 	}
 	return exists
 }
 
-// replaceWhatIsRead makes an overwrite fail if the table has changed since the job has read it. A job that starts
-// again keeps its input's snapshot, which may then be older. A job that asks for an old version restores that.
+// replaceWhatIsRead makes an overwrite fail if the job also reads the table, and the table has changed since the
+// job read it. That can happen to a restarted job, which keeps the snapshot of its input. A job that explicitly
+// reads an old version is exempt, because it means to restore that version.
 func (p *planner) replaceWhatIsRead() {
 	planned := p.plan.GetOutputTable()
 	for _, read := range p.plan.GetSnapshots() {

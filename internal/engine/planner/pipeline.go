@@ -7,8 +7,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// linkPipelines lets each stage of Python functions run at the same time as the one whose results it reads. A pipeline
-// has at most one stage with GPUs, because two would keep unloading each other's models.
+// linkPipelines lets each stage of Python functions run at the same time as the stage that produces its input. A
+// pipeline has at most one stage with GPUs, because two such stages would keep unloading each other's models.
 func (b *builder) linkPipelines() {
 	hasGPUs := false
 	for i := 1; i < len(b.stages); i++ {

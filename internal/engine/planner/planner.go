@@ -1,6 +1,5 @@
-// Package planner makes a job's plan: it lists and samples the source, and decides which stages
-// run and how their inputs are cut. Package derive decides how a query is split, and the
-// coordinator where each batch ends.
+// Package planner makes a job's plan: it lists and samples the source, and decides which stages run and how their
+// inputs are cut. Package derive decides how a query is split, and the coordinator decides where each batch ends.
 package planner
 
 import (
@@ -35,11 +34,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Deps is what planning needs of its worker.
+// Deps is what the planner needs from its worker.
 type Deps struct {
-	// Functions of the worker's binary; none when nil.
+	// Functions are the Go functions in the worker's binary. It may be nil.
 	Functions *function.Registry
-	// Threads that listing and indexing may use; all cores when 0.
+	// Threads is the number of threads for listing and indexing. Zero means all cores.
 	Threads int
 	// FleetSlots is the number of slots that may run the job; 0 if there is only this machine.
 	FleetSlots int
@@ -51,26 +50,28 @@ type Deps struct {
 	SlotBytes int64
 	// Try runs a query over some input, on one machine. It may be nil.
 	Try func(ctx context.Context, step *workpb.SqlStep, in processor.Input, out processor.Output) error
-	// IsAsync asks Python about the function of a stage. If it is nil, all functions are plain.
+	// IsAsync asks Python whether the function of a stage is async. If IsAsync is nil, no function counts as
+	// async.
 	IsAsync func(context.Context, *workpb.JobContext, *pb.Stage) (bool, error)
 	// Queries opens the SQL engine; sql.OpenPlanner if nil.
 	Queries func() (*sql.Planner, error)
-	// Derived remembers queries; nil for none.
+	// Derived caches the derivations of queries. It may be nil.
 	Derived *derive.Memo
 	// Force chooses how queries are divided. It is nil except in tests.
 	Force *derive.Force
 	// Warm starts a DuckDB instance in advance. The planner calls it if batches can't reuse the planner's own
 	// instance. It may be nil.
 	Warm func()
-	// Roots are the folders whose files may be read and written; all when nil.
+	// Roots are the folders whose files may be read and written. Nil allows all folders.
 	Roots *roots.Roots
-	// Network has the addresses that may be reached; all when nil.
+	// Network holds the addresses that may be reached. Nil allows all addresses.
 	Network *network.Rules
 	// Store has the bookmarks.
 	Store store.Store
 	// Uploads are the files that the job's client has uploaded.
 	Uploads *uploads.Files
-	// TempDir takes unpacked copies of archives, each of at most TempBytes unless that is 0.
+	// TempDir is the folder for unpacked copies of archives. Each copy is limited to TempBytes, unless TempBytes
+	// is 0.
 	TempDir   string
 	TempBytes int64
 	// OwnFolders hold this process's store. An incremental job leaves them out of its input.
@@ -81,7 +82,7 @@ type Deps struct {
 	EarlierStream func(context.Context, store.Store, *bookmark.Draft, sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error)
 	// DryRun means that a stream ends with the existing data, and that a webhook's requests are only printed.
 	DryRun bool
-	// DryRunOf is the job whose commands this dry run prints, or nil. It decides which input needs a run.
+	// DryRunOf is the job whose commands this dry run prints, or nil. That job determines which inputs need a run.
 	DryRunOf *pb.JobSpec
 }
 
@@ -89,16 +90,16 @@ type Deps struct {
 type Beginning struct {
 	// Path is a file with the first records, which the caller removes. Name is for messages.
 	Path, Name string
-	// Sample is that file's text. Topics behind a registry have no sample and no file.
+	// Sample is the text of that file. Topics with a schema registry have neither a sample nor a file.
 	Sample []byte
 	// Positions are the first positions of fragments that are not read from their start.
 	Positions map[string]int64
-	// Since is the time before which windows are left out; zero if none are.
+	// Since is the time before which windows are left out. If it is zero, no windows are left out.
 	Since time.Time
 }
 
-// Plan makes a job's plan, and marks its output folder. A failure is of class FATAL if a retry would
-// meet it again, and of class INPUT_GONE if a worker that sees other files may not.
+// Plan makes a job's plan, and marks its output folder. A failure has the class FATAL if it would recur on a
+// retry. It has the class INPUT_GONE if a worker that sees other files might succeed.
 func Plan(ctx context.Context, job *workpb.JobContext, deps Deps) (*workpb.Plan, error) {
 	return newPlanner(job, deps).run(ctx)
 }
@@ -126,7 +127,8 @@ func (p *planner) useOutputOf(job *workpb.JobContext) {
 	p.folder, _ = p.target.(sink.FileTarget)
 }
 
-// addNote adds a note to the plan, once: a table may be listed twice.
+// addNote adds a note to the plan, unless the plan already has it. Duplicates occur because a table may be listed
+// twice.
 func (p *planner) addNote(n *pb.Note) { p.plan.Notes = note.Add(p.plan.Notes, n) }
 
 // planDetail returns a remark that explains the plan.
@@ -135,9 +137,9 @@ func planDetail(text string) *pb.Note { return note.PlanDetail.New("detail", tex
 func (p *planner) run(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.runOnce(ctx)
 	if failed, _ := errors.AsType[*processor.Failure](err); p.holdsBack() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
-		return p.withMoreObjects().run(ctx) // the query may also name a column that only those objects have
+		return p.withMoreObjects().run(ctx) // the query may name a column that only the held-back objects have
 	} else if failed != nil {
-		for _, n := range p.finished { // a refused job has no plan for its notes
+		for _, n := range p.finished { // a refused job has no plan, so put its notes into the error
 			failed.Detail.Message = n.GetText() + "; then: " + failed.Error()
 		}
 	}
@@ -152,13 +154,13 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 	err := p.make(ctx)
 	if errors.Is(err, errNothingNew) {
 		err = p.planNothing(ctx)
-	} else if err == nil && p.increment != nil && p.bookmark.Head != nil { // a stream's keeper says this itself
+	} else if err == nil && p.increment != nil && p.bookmark.Head != nil { // for a stream, the keeper adds these notes
 		p.plan.Notes = note.Add(p.plan.Notes, advice.ForContinued(p.spec)...)
 	}
 	if err != nil {
 		return nil, cmp.Or(context.Cause(ctx), failure(sink.BookmarkFailure(p.plan.GetBookmark().GetMarker().GetId(), err)))
 	}
-	if ctx.Err() != nil { // an interrupted query may have been taken for an answer
+	if ctx.Err() != nil { // an interrupted query may have been mistaken for a result
 		return nil, context.Cause(ctx)
 	}
 	p.markReplans()
@@ -166,7 +168,7 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 }
 
 const (
-	// sampleBytes is how much of the source gives the types of its columns.
+	// sampleBytes is how much of the source is read to detect the types of its columns.
 	sampleBytes = 2 << 20
 	// warmBytes is the size from which a source has batches for several slots.
 	warmBytes = 16 << 20
@@ -176,10 +178,10 @@ const (
 type planner struct {
 	job       *workpb.JobContext
 	spec      *pb.JobSpec
-	before    *workpb.Plan   // of the job that this one replaces; nil if there is none
-	widenings []*pb.Widening // of a job that has started again
+	before    *workpb.Plan   // the plan of the job that this job replaces; nil if there is none
+	widenings []*pb.Widening // the wider types of a restarted job
 	planOnly  bool           // the job will not run
-	finished  []*pb.Note     // about the commits that finishCommits has finished
+	finished  []*pb.Note     // notes about the commits that finishCommits has finished
 	topics    bool           // the source is Kafka, though a stream's spec names a sample file
 	measured  []int64        // the sizes of results, in a job that is planned again
 	now       int64          // see clock; 0 until a query reads it
@@ -192,53 +194,53 @@ type planner struct {
 	output  sink.Sink       // nil if the result goes to the client
 	target  sink.Target     // the output, if the job stages its result there
 	folder  sink.FileTarget // the target, if it is a folder
-	held    *source.Held    // the files that the job adds to; nil if there are none
+	held    *source.Held    // the existing files that the job adds to; nil if there are none
 	queries *sql.Planner    // nil before the first query
-	tables  []*workpb.Table // that the job reads; openSQL finds their columns
+	tables  []*workpb.Table // the tables that the job reads; openSQL finds their columns
 
-	lakes *lakes     // of the whole job
+	lakes *lakes     // shared by all planners of the job
 	lake  *lakeFiles // nil unless the source is a Delta or Iceberg table
 
-	database *pg.Table // closed; nil unless the source is in PostgreSQL
+	database *pg.Table // already closed; nil unless the source is in PostgreSQL
 
 	replacesOutput bool // see wouldReplace
 
 	described   map[*workpb.Table]*planner            // the planners that have found the columns of tables
-	listings    map[*workpb.Table]*workpb.ListedTable // of the tables that are not uploads
+	listings    map[*workpb.Table]*workpb.ListedTable // the listings of the tables that are not uploads
 	catalog     *catalog.Catalog                      // nil if this planner describes a table
-	knowsTables bool                                  // queries has their columns
+	knowsTables bool                                  // p.queries already knows the tables' columns
 	unparsed    error                                 // the first error of tablesIn
 
 	bookmark     *bookmark.Draft               // nil if the job has none, or if this planner describes a table
-	canLoad      func(*workpb.StreamStep) bool // whether a step can continue the stream's saved state; nil without one
-	changedQuery bool                          // the job differs from the earlier runs of its bookmark, and may
+	canLoad      func(*workpb.StreamStep) bool // whether a step can load the stream's saved state; nil if none is saved
+	changedQuery bool                          // the job differs from the earlier runs of its bookmark, and is allowed to
 
-	graph *graph // of the job's stages; nil if this planner describes a table
+	graph *graph // the job's stages; nil if this planner describes a table
 
 	named     []*workpb.Table // the tables that the job's spec names
-	tableName string          // of the table that this planner describes; empty for the job's source
+	tableName string          // the name of the table that this planner describes; empty for the job's source
 	defaults  *pb.Source      // the format options that several tables share; nil if there are none
 
 	sniffed   *source.Sniffed
 	detected  map[*workpb.Column]*reader.Column // what detection has found for columns of CSV or JSON
-	columns   []*workpb.Column                  // of the source's files and folders; nil before typeColumns
-	folders   []*workpb.Column                  // that folders are named after
-	sample    int64                             // bytes; sampleBytes if 0
-	seen      bool                              // the sample is all of the source
+	columns   []*workpb.Column                  // the columns of the source's files and folders; nil before typeColumns
+	folders   []*workpb.Column                  // the columns that come from folder names
+	sample    int64                             // the sample's size in bytes; 0 means sampleBytes
+	seen      bool                              // the sample covers the whole source
 	grown     []*workpb.Column                  // the source's columns, in Grow
 	messages  []fileStart                       // the sample of a job over topics
-	textFault error                             // why only programs can read the source's CSV
+	textFault error                             // if set, only programs can read the source's CSV, for this reason
 
 	declaredFolders []*workpb.Column   // the folders' columns in source.types
 	followedFiles   []*workpb.Fragment // a stream's files at its start; the plan has only a sample
-	followsFiles    bool               // a stream reads files, and no topic
+	followsFiles    bool               // the stream reads files, not a topic
 
 	heldBack    []*workpb.Fragment // see holdBack; nil once leaveOut has agreed
 	opensAll    bool               // nothing is held back
-	opensTables bool               // nothing of the tables is held back
-	tableQuery  string             // the only reader of the table that this planner describes; empty if it needs all objects
+	opensTables bool               // no objects of the tables are held back
+	tableQuery  string             // the only query that reads this planner's table; empty if all objects are needed
 
-	readsMedia bool // the names of all input files imply the format files
+	readsMedia bool // all input files have media extensions, so the format is "files"
 }
 
 func (p *planner) close() {
@@ -259,7 +261,7 @@ func (p *planner) startSQL(ctx context.Context) error {
 	if err != nil {
 		return processor.Fatal("the job needs SQL, but %v", err)
 	}
-	// The next job gets this instance, so the statement is not interrupted.
+	// Don't let ctx interrupt this statement, because the next job reuses the instance.
 	if err := opened.Exec(context.WithoutCancel(ctx), "SET TimeZone = "+duckdb.QuoteString(cmp.Or(p.spec.GetTimeZone(), "UTC"))); err != nil {
 		return errors.Join(processor.Fatal("time_zone: %v", err), opened.Close())
 	}
@@ -321,7 +323,7 @@ func reword(err error, change func(message string) string) error {
 	return err
 }
 
-// make makes the plan. The cheap checks come first. The spec has passed jobspec.Check.
+// make makes the plan, and does the cheap checks first. The spec has already passed jobspec.Check.
 func (p *planner) make(ctx context.Context) (err error) {
 	for _, s := range jobspec.Stages(p.spec) {
 		if _, err := p.function(s.GetFunction()); s.GetFunction() != "" && err != nil {
@@ -369,7 +371,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		b.linkPipelines()
 		err = p.draftBookmark(ctx)
 	}
-	if err == nil && p.target != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
+	if err == nil && p.target != nil && !p.planOnly { // do this last, so that failed planning leaves nothing behind
 		p.plan.SinkMarker, err = p.mark(ctx)
 	}
 	return err
@@ -423,7 +425,7 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 		p.readLists(fragments)
 		return p.placeOutputs(fragments)
 	}
-	if p.plan.Fragments = fragments; p.increment == nil { // newFiles has looked at the old files too
+	if p.plan.Fragments = fragments; p.increment == nil { // for an incremental job, newFiles has done this with all files
 		p.detectMedia(fragments)
 	}
 	if err := cmp.Or(p.nameFiles(ctx), p.placeOutputs(fragments)); err != nil {

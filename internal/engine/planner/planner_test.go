@@ -20,8 +20,8 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the golden files")
 
-// TestPlans plans the jobs of testdata. Each file holds sections that begin
-// with `-- name --`: the job, the files that its source has, and last the plan.
+// TestPlans plans the jobs in testdata. Each file holds sections that begin with `-- name --`: the job, the files
+// of its source, and finally the expected plan.
 func TestPlans(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {
@@ -53,12 +53,12 @@ func golden(t *testing.T, file string) {
 	}
 }
 
-// here is the package's folder, before a test goes elsewhere.
+// here is the package's folder. It is saved before any test changes the working directory.
 var here, _ = os.Getwd()
 
 func mustAbs(file string) string { return filepath.Join(here, file) }
 
-// unpack writes the files of a golden file, and gives its job.
+// unpack writes the input files of a golden file, and returns its job.
 func unpack(t *testing.T, head string) (job string) {
 	t.Helper()
 	for _, section := range strings.Split("\n"+head, "\n-- ")[1:] {
@@ -77,8 +77,8 @@ func unpack(t *testing.T, head string) (job string) {
 	return job
 }
 
-// expand repeats a line that ends in ` *N`, for files that are large enough to
-// be cut; \n in it is a newline.
+// expand repeats each line that ends in ` *N` N times, to make files that are large enough to be cut. In such a
+// line, \n stands for a newline.
 func expand(body string) string {
 	var out strings.Builder
 	for line := range strings.Lines(body + "\n") {
@@ -113,7 +113,7 @@ func planText(t *testing.T, job string) string {
 	return strings.ReplaceAll(text, folder+"/", "")
 }
 
-// TestSmallSources looks at each of many small files, not only at some.
+// TestSmallSources checks that the planner samples every one of many small files, and not only some.
 func TestSmallSources(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
 	for i := range 300 {
@@ -131,7 +131,7 @@ func TestSmallSources(t *testing.T) {
 	}
 }
 
-// The query that selects files has a column for their index, which must not hide a folder's.
+// The query that selects files has a column for the files' index. That column must not hide a folder column.
 func TestFoldersOfAnyName(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
 	unpack(t, "-- place=1/a.csv --\nn\n1\n-- place=2/a.csv --\nn\n2\n")
@@ -141,7 +141,7 @@ func TestFoldersOfAnyName(t *testing.T) {
 	}
 }
 
-// show writes a plan for people.
+// show formats a plan in a readable form.
 func show(p *workpb.Plan) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s: %s\n", word(p.GetFormat()), columnText(p.GetColumns()))

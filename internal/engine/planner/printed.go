@@ -19,8 +19,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A program's output is text until a step or the sink needs records. The program's step then keeps the bounds
-// of its runs, and the output is united like the undeclared results of a Python function.
+// A program's output stays text until a step or the sink needs records. In that case the program's step records
+// where each run's output begins and ends. The output is then united like the undeclared results of a Python
+// function.
 
 // printing describes a program whose text may still become records.
 type printing struct {
@@ -35,7 +36,8 @@ func (p *printing) isTagged() bool { return p != nil && p.step.GetOptions().GetT
 // hasColumns reports whether the job declares all columns of the records.
 func (p *printing) hasColumns() bool { return p != nil && len(p.columns) > 0 && !p.isTagged() }
 
-// suitsRuns reports whether a program with some placeholders runs for each of the text's records, and not for each line.
+// suitsRuns reports whether a following program with the given placeholders runs once for each record of the text,
+// rather than once for each line.
 func (p *printing) suitsRuns(placeholders string) bool {
 	if p == nil {
 		return false
@@ -55,7 +57,7 @@ func (b *builder) programFlow(step *workpb.CommandStep, declared pb.Format, colu
 	case p.isTagged():
 		return flow{format: pb.Format_FORMAT_LINES, printed: p}
 	case !out.isText(), p.format == pb.Format_FORMAT_LINES:
-	case len(columns) > 0 && out.isProgramTable(): // a ReadStep converts it as it comes
+	case len(columns) > 0 && out.isProgramTable(): // a ReadStep converts the text as it arrives
 	case len(columns) > 0, b.spec.GetFollow() == nil:
 		out.printed = p
 	}
@@ -70,7 +72,7 @@ func (b *builder) frame() *workpb.Printed {
 	return b.flow.framed
 }
 
-// printedTable is table for a program's text. With allText, undeclared values keep their spelling.
+// printedTable is like builder.table, for a program's text. With allText, undeclared values keep their spelling.
 func (b *builder) printedTable(ctx context.Context, allText bool) error {
 	p := b.flow.printed
 	if p.isTagged() && b.spec.GetFollow() != nil {
@@ -104,7 +106,8 @@ func (b *builder) printAs(to pb.Format) *workpb.Printed {
 	return how
 }
 
-// mayPrintAs reports whether printAs can give the flow a format. Declared columns need records for their types.
+// mayPrintAs reports whether printAs can convert the flow to a format. It can't if columns are declared, because
+// their types require a conversion to records.
 func (b *builder) mayPrintAs(to pb.Format) bool {
 	p := b.flow.printed
 	if p == nil || len(p.columns) > 0 {
@@ -113,7 +116,8 @@ func (b *builder) mayPrintAs(to pb.Format) bool {
 	return to == pb.Format_FORMAT_JSON || to == pb.Format_FORMAT_CSV && b.spec.GetFollow() == nil
 }
 
-// offerPrinted lets a query read a program's text as records, if their columns can stay unknown until it runs.
+// offerPrinted lets a query read a program's text as records, if the columns may stay unknown until the query
+// runs.
 func (b *builder) offerPrinted(query string) {
 	p := b.flow.printed
 	if p == nil || p.hasColumns() {
@@ -129,8 +133,9 @@ func (b *builder) offerPrinted(query string) {
 	}
 }
 
-// addRowByRow adds a query over unknown columns in a job with a program, if the query treats each row alone. It then
-// combines no runs, although it may wait for all of them to learn the columns.
+// addRowByRow adds a query over unknown columns in a job with a program, if the query processes each row
+// independently. Such a query doesn't count as combining runs, although it may wait for all runs in order to learn
+// the columns.
 func (b *builder) addRowByRow(ctx context.Context, d *derive.Derivation) (added bool, err error) {
 	if len(b.flow.columns) > 0 || d.Kind != derive.One || !jobspec.HasProgram(b.spec) {
 		return false, nil
@@ -144,8 +149,8 @@ func (b *builder) addRowByRow(ctx context.Context, d *derive.Derivation) (added 
 	return true, b.answer(query, nil, b.last.derived, "")
 }
 
-// noteLines warns if a stream or an incremental job leaves text as lines that another job might read as records.
-// The note advises the flags.
+// noteLines warns if a stream or an incremental job treats a program's text as lines, where an ordinary job might
+// read it as records. The note suggests the given flags.
 func (b *builder) noteLines(flags string) {
 	repeats := b.spec.GetFollow() != nil || b.spec.GetIncremental()
 	wantsLines := func(s *pb.Stage) bool { return script.HasName(s.GetSql(), "line") }
@@ -154,7 +159,8 @@ func (b *builder) noteLines(flags string) {
 	}
 }
 
-// settlePrinted gives a program's text the columns that planning can know: the declared ones, or line.
+// settlePrinted gives a program's text the columns that are known at planning time: the declared columns, or else
+// the single column "line".
 func (b *builder) settlePrinted(ctx context.Context) error {
 	switch p := b.flow.printed; {
 	case p.isTagged():
@@ -199,7 +205,8 @@ func (b *builder) fitPrinted(ctx context.Context) error {
 	return nil
 }
 
-// printForSink is printAs for the result, whose files have a name. IsJoined means that all batches go to one file.
+// printForSink is like printAs, for the job's result. The argument name is the name of the result's files, and
+// isJoined means that all batches go to one file.
 func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error {
 	p, to := b.flow.printed, b.spec.GetSink()
 	delimiter := format.OptionsCalled(name).Delimiter
@@ -212,7 +219,7 @@ func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error
 	case grows && delimiter != 0:
 		return processor.Fatal("an incremental job can't add a program's table to a %s file: use .csv, .json or a folder", name)
 	case b.spec.GetFollow() != nil, keepsText && !isJoined:
-	case want == pb.Format_FORMAT_CSV, p.step.GetEach() && p.format != pb.Format_FORMAT_JSON: // one run's header may depend on the others
+	case want == pb.Format_FORMAT_CSV, p.step.GetEach() && p.format != pb.Format_FORMAT_JSON: // one run's header may depend on the other runs
 		b.collectRuns()
 	}
 	onlyJoins := want == b.flow.format && delimiter == 0 && !b.spec.GetIncremental()
@@ -224,7 +231,8 @@ func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error
 	return nil
 }
 
-// formatForPrinted returns the format that the output asks of a program's text, and a name that its files have.
+// formatForPrinted returns the format in which the output wants a program's text, and an example name of the
+// output's files.
 func (b *builder) formatForPrinted() (want pb.Format, name string) {
 	to, isTagged := b.spec.GetSink(), b.flow.printed.isTagged()
 	name = cmp.Or(to.GetExtension(), to.GetFiles().GetExtension(), to.GetFiles().GetName())
@@ -240,7 +248,7 @@ func (b *builder) formatForPrinted() (want pb.Format, name string) {
 	return cmp.Or(want, b.flow.printed.format, b.flow.format), name
 }
 
-// tagsBatches reports whether a step tags its output with the file on its standard input.
+// tagsBatches reports whether a step tags its output with the name of the file on its standard input.
 func tagsBatches(s *workpb.Step) bool {
 	return s.GetCommand().GetOptions().GetTag() && !s.GetCommand().GetEach()
 }

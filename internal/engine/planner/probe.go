@@ -10,10 +10,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream's watermark follows the records at the first point where the window's time exists. Otherwise a window
-// behind a filter would close only when a later record passes that filter. A probe reads the time there.
+// A stream's watermark is taken at the first step where the window's time can be computed. Otherwise a window
+// after a filter would close only when a later record passes that filter. A probe reads the time at that step.
 
-// addPassage notes that a stream's latest step passes on values of its records.
+// addPassage records that a stream's latest step passes column values through unchanged.
 func (b *builder) addPassage(p derive.Passage) {
 	if b.spec.GetFollow() != nil {
 		b.passages, b.passageSteps = append(b.passages, p), append(b.passageSteps, len(b.current.GetSteps())-1)
@@ -26,7 +26,7 @@ func keptPassage(o *pb.PythonOptions, columns []*workpb.Column) derive.Passage {
 	return derive.Passage{Query: "SELECT " + duckdb.NameList(kept) + " FROM batch", Columns: columns, Filters: o.GetFilter()}
 }
 
-// probeAt returns the probe for a window's time; nil if the time of the rows is as good.
+// probeAt returns the probe for a window's time. It returns nil if the time of the final rows works just as well.
 func (b *builder) probeAt(first derive.FirstTime) *workpb.TimeProbe {
 	if !first.Needed {
 		return nil
@@ -38,14 +38,14 @@ func (b *builder) probeAt(first derive.FirstTime) *workpb.TimeProbe {
 	return &workpb.TimeProbe{After: uint32(b.passageSteps[first.Stage]), Step: &workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}}
 }
 
-// tried returns an expression that is NULL where a time fails, since a later filter may drop such records. Without
-// the lambda, DuckDB moves repeated parts of the expression out of TRY.
+// tried wraps a time expression so that it gives NULL instead of an error, because a later filter may drop such
+// records. The lambda keeps DuckDB from moving repeated parts of the expression out of TRY.
 func tried(time string) string { return "list_transform([0], lambda __unused: TRY(" + time + "))[1]" }
 
-// forgiving returns the window of a query whose filter may drop the records without a valid time. If such a record
-// passes the filter, it fails in the partial query.
+// forgiving returns a query's window, changed to tolerate invalid times if the query's filter may drop such
+// records. A record with an invalid time that passes the filter still fails in the partial query.
 func forgiving(d *derive.Derivation) *derive.Window {
-	w := *d.Groups.Window // d may be shared
+	w := *d.Groups.Window // copy, because d may be shared
 	if w.Computed && d.Filters && keepsPartials(d) {
 		w.Time, w.In = tried(w.Time), tried(w.In)
 	}

@@ -69,7 +69,8 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	return b.addSideTables(ctx, false)
 }
 
-// noteArchive notes a file that reaches a program's standard input packed, while a .gz file would not.
+// noteArchive warns if an archive reaches a program's standard input still packed. Users may not expect that,
+// because a .gz file is decompressed.
 func (b *builder) noteArchive(s *pb.Stage) {
 	if !b.flow.source {
 		return
@@ -108,7 +109,8 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	return nil
 }
 
-// commandStep returns the step of a stage's program, without its options. GetsFiles is as in the step.
+// commandStep returns the step of a stage's program, without its options. The argument getsFiles sets the step's
+// field of that name.
 func commandStep(spec *pb.JobSpec, s *pb.Stage, getsFiles bool) (_ *workpb.CommandStep, err error) {
 	line, hasArguments := s.GetCommand(), jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch
 	step := &workpb.CommandStep{Each: hasArguments || getsFiles, GetsFiles: getsFiles}
@@ -123,8 +125,8 @@ func commandStep(spec *pb.JobSpec, s *pb.Stage, getsFiles bool) (_ *workpb.Comma
 	return step, err
 }
 
-// rewriteCSV adds steps that make uniform CSV of files that differ or have a preamble. The values keep
-// their text.
+// rewriteCSV adds steps that convert files with different columns, or with a preamble, to uniform CSV. The values
+// keep their spelling.
 func (b *builder) rewriteCSV(ctx context.Context) error {
 	err := b.table(ctx, func(*workpb.Column) string { return "VARCHAR" })
 	if err == nil {
@@ -148,7 +150,8 @@ func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOption
 	return o
 }
 
-// pythonOptions returns a stage's options for its step. Plans have no variables: see WithCurrentCode.
+// pythonOptions returns a stage's options for its step. It leaves out environment variables, which plans never
+// contain; see WithCurrentCode.
 func pythonOptions(s *pb.Stage) *pb.PythonOptions {
 	o := proto.CloneOf(cmp.Or(s.GetPythonOptions(), &pb.PythonOptions{}))
 	o.Env = nil
@@ -160,7 +163,7 @@ func (b *builder) numberOf(s *pb.Stage) uint32 {
 	return uint32(slices.Index(jobspec.Stages(b.spec), s) + 1)
 }
 
-// WithCurrentCode returns a step with the variables and the module that its job has now.
+// WithCurrentCode returns a step with the job's current environment variables and Python module.
 func WithCurrentCode(step *workpb.Step, spec *pb.JobSpec) *workpb.Step {
 	s := jobStageOf(step, spec)
 	if s == nil {
@@ -183,7 +186,8 @@ func jobStageOf(step *workpb.Step, spec *pb.JobSpec) *pb.Stage {
 	return nil
 }
 
-// askPython finds out whether a step's function is async. The maker of a generated module knows that, and sets threads.
+// askPython finds out whether a step's function is async. It skips generated modules, because their generator
+// already knows and sets the option threads accordingly.
 func (b *builder) askPython(ctx context.Context, s *pb.Stage, step *workpb.PythonStep) (err error) {
 	if path, _, _ := jobspec.SplitPython(s.GetPython()); step.GetOptions().GetModule() == "" {
 		return processor.Fatal("stage %s: the text of %s is missing or empty: the job's client puts it into python_options.module", b.name, path)
@@ -254,8 +258,8 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	return nil
 }
 
-// nextReadsJSON reports whether the results of a Python function go on as JSON lines: to a
-// program, to a Go function, or to the sink of a stream, which can't wait for all batches.
+// nextReadsJSON reports whether the results of a Python function are passed on as JSON lines. That is the case for
+// a program, a Go function, and the sink of a stream, which can't wait for all batches.
 func (b *builder) nextReadsJSON() bool {
 	if b.next.GetExchange() == pb.Exchange_EXCHANGE_SORT {
 		return false // a key needs tabs between the columns
@@ -283,7 +287,8 @@ func (b *builder) unite() {
 // uniteAll gives undeclared results of a Python function one schema for the whole job, or for each named file.
 func (b *builder) uniteAll() {
 	if steps := b.current.GetSteps(); b.flow.varies && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
-		b.current.Steps, b.flow.raw = steps[:len(steps)-1], true // once is enough
+		// Drop the UniteStep for each batch, because uniting once is enough.
+		b.current.Steps, b.flow.raw = steps[:len(steps)-1], true
 	}
 	if !b.hasOutputNames {
 		b.collect(protocol.OneBatchLabel + "the columns of all batches are united (`columns` declares them)")
@@ -300,12 +305,12 @@ func (b *builder) declared(ctx context.Context, s *pb.Stage) ([]*workpb.Column, 
 	return b.declaring(ctx, "stage "+b.name+": its columns", s.GetColumns())
 }
 
-// declaring parses column definitions as in CREATE TABLE. What names the setting in errors.
+// declaring parses column definitions as in CREATE TABLE. The argument what names the setting in errors.
 func (p *planner) declaring(ctx context.Context, what, text string) ([]*workpb.Column, error) {
 	if text == "" {
 		return nil, nil
 	}
-	if text == "line VARCHAR" { // starting DuckDB would be much of a small job's time
+	if text == "line VARCHAR" { // skip DuckDB, whose startup would dominate a small job
 		return []*workpb.Column{{Name: "line", Type: "VARCHAR"}}, nil
 	}
 	if err := p.openSQL(ctx); err != nil {

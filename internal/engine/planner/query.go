@@ -56,7 +56,8 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	}
 	b.skipLakeFiles(ctx, s.GetSql(), d)
 	b.selectFromDatabases(ctx, d)
-	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch && b.graph.source.readers == 1 { // otherwise each file has an answer or another reader
+	// Don't skip files if each file gets its own answer, or if the source has another reader.
+	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch && b.graph.source.readers == 1 {
 		if err := b.leaveOut(ctx, d); err != nil {
 			return err
 		}
@@ -92,10 +93,11 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	return b.addDerived(ctx, d)
 }
 
-// withForms returns a derivation whose result has the forms of the columns that it passes on.
+// withForms returns a derivation whose result columns keep the forms of the input columns that the query passes
+// through.
 func (b *builder) withForms(ctx context.Context, d *derive.Derivation) *derive.Derivation {
 	step := &workpb.SqlStep{Query: d.Whole, Columns: slices.Clone(d.BatchColumns), Tables: b.tablesIn(d.Whole), Result: d.ResultColumns}
-	copy(step.Columns, b.flow.columns) // a remembered derivation may have other forms
+	copy(step.Columns, b.flow.columns) // a cached derivation may have other forms
 	if len(d.ResultColumns) == 0 || !sql.ReadsForms(step) {
 		return d
 	}
@@ -181,8 +183,9 @@ func (b *builder) queryable(ctx context.Context) error {
 
 const columnsHint = "as in --columns 'id BIGINT, name VARCHAR' (in a job file, add to the stage: columns: id BIGINT, name VARCHAR)"
 
-// checksMembers reports whether a JSON field that was not in the sample makes a record bad. A
-// stream will always meet such fields, also in the headers of CSV files, and notes them.
+// checksMembers reports whether the reader must look for JSON fields that were not in the sample. In a finite job,
+// such a field makes its record bad. A stream only reports such fields in a note, because it will always meet
+// some. It does the same for new columns in CSV headers.
 func (b *builder) checksMembers() bool {
 	isJSON := b.plan.GetFormat() == pb.Format_FORMAT_JSON
 	if b.spec.GetFollow() != nil {
@@ -191,9 +194,9 @@ func (b *builder) checksMembers() bool {
 	return b.flow.source && isJSON && !b.seen
 }
 
-// findReads finds what a query reads of the source's text, if that matters. In a JSON object of which it reads all
-// fields, an unknown one makes the record bad. A column that it ignores may have any value, even if a stream
-// converts it, or a batch is stored to be scanned again.
+// findReads finds which parts of the source's text a query reads, if that matters. If the query reads all fields
+// of a JSON object, an unknown field makes the record bad. A column that the query ignores may hold any value,
+// even if a stream converts the column, or a batch is stored to be scanned again.
 func (b *builder) findReads(ctx context.Context, query string) (err error) {
 	if b.mayDropContent() {
 		return b.dropUnreadContent(ctx, query)
@@ -220,8 +223,8 @@ func (b *builder) findReads(ctx context.Context, query string) (err error) {
 	return err
 }
 
-// isRecords reports whether steps that read records can take the flow unchanged: lines of files, and
-// Arrow with the same columns in all files.
+// isRecords reports whether steps that read records can take the flow without conversion. That is true for the
+// lines of files, and for Arrow with the same columns in all files.
 func (b *builder) isRecords() bool {
 	switch b.flow.format {
 	case pb.Format_FORMAT_LINES:
@@ -232,8 +235,8 @@ func (b *builder) isRecords() bool {
 	return false
 }
 
-// table converts the flow to records, for a step or a sink that needs them. Wanted returns the
-// type in which a column is wanted; it is nil for the column's own.
+// table converts the flow to records, for a step or a sink that needs them. The function wanted returns the type
+// to convert a column to. If it is nil, the columns keep their own types.
 func (b *builder) table(ctx context.Context, wanted func(*workpb.Column) string) error {
 	switch {
 	case b.flow.source && b.sniffed.Packed != nil:
@@ -272,8 +275,8 @@ func (b *builder) table(ctx context.Context, wanted func(*workpb.Column) string)
 	return b.selectAll(ctx, columns)
 }
 
-// readsExactly reports whether the text reader gives all columns their types. It leaves rare
-// types, such as UUID, as text for DuckDB to cast.
+// readsExactly reports whether the text reader can produce all columns in their final types. It leaves rare types,
+// such as UUID, as text for DuckDB to cast.
 func readsExactly(f pb.Format, columns []*workpb.Column) bool {
 	decoder, err := format.Request{Columns: columns}.Decoder(processor.Input{Format: f, Columns: columns})
 	return err == nil && decoder.Exact()
@@ -300,7 +303,7 @@ func (b *builder) selectAll(ctx context.Context, columns []*workpb.Column) error
 	return nil
 }
 
-// derive derives a query over the flow. NoPartials is as in derive.Table.
+// derive derives a query over the flow. The argument noPartials has the same meaning as in derive.Table.
 func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*derive.Derivation, error) {
 	if err := b.openSQL(ctx); err != nil {
 		return nil, err
@@ -351,7 +354,7 @@ func (p *planner) virtual() []*workpb.Column {
 	return format.LineColumns()[1:]
 }
 
-// numberAsTime matches DuckDB's error for a window of a number.
+// numberAsTime matches DuckDB's error for a window over a number instead of a time.
 var numberAsTime = regexp.MustCompile(`argument types '(time_bucket|date_trunc)\([^']*, (BIGINT|INTEGER|DOUBLE)\)'`)
 
 func (b *builder) queryError(s *pb.Stage, err error) error {
@@ -377,8 +380,8 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 	return err
 }
 
-// answer adds a query over a table of these columns. Its result is adapted for the next query, or for
-// other readers.
+// answer adds a query over a table with the given columns. It adapts the query's result to the next reader, which
+// may be another query.
 func (b *builder) answer(query string, columns []*workpb.Column, d *derive.Derivation, reason string) (err error) {
 	step := &workpb.SqlStep{Columns: columns, Before: d.Before, Query: query, Result: d.ResultColumns}
 	seen := step.Result
@@ -410,7 +413,7 @@ func (b *builder) addSQL(step *workpb.SqlStep, out flow) *workpb.StagePlan {
 	return b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}, "sql", out)
 }
 
-// setTraits tells a step about the user's query that it is a part of.
+// setTraits copies the traits of the user's query to a step that implements a part of that query.
 func (b *builder) setTraits(step *workpb.SqlStep) {
 	step.Recursive, step.SetsSeed = b.traits.Recursive, b.traits.SetsSeed
 	if b.traits.Volatile {
@@ -436,8 +439,8 @@ func (b *builder) addSplit(d *derive.Derivation) error {
 	return b.answer(d.Merge, d.PartialColumns, d, protocol.OneBatchLabel+"the partial results are merged")
 }
 
-// mergeable gives the current stage the query that combines its partials, and the number of rows that are
-// enough. Both are optional.
+// mergeable gives the current stage the query that combines its partials, and the number of rows after which the
+// stage may stop. Both are optional.
 func (b *builder) mergeable(combine string, enough *int64) {
 	if mayEndEarly(b.current) {
 		b.current.PrefixLimit = enough

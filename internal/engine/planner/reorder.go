@@ -33,8 +33,8 @@ func (b *builder) readersOf(from uint32) (readers []uint32) {
 	return readers
 }
 
-// reorder gives the stages a new order, which may lack stages without readers. It updates the numbers in the
-// stages, except RepeatStep.first, which hoist sets. No stored table can be read afterwards.
+// reorder puts the stages into a new order, which may omit stages without readers. It updates the stage numbers
+// inside the stages, except RepeatStep.first, which hoist sets. Stored tables can't be read afterwards.
 func (b *builder) reorder(stages []*workpb.StagePlan) {
 	moved := func(n uint32) uint32 { return uint32(slices.Index(stages, b.stages[n-1]) + 1) }
 	for i, stage := range b.stages {

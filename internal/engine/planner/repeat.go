@@ -70,8 +70,8 @@ func (b *builder) addUntil(ctx context.Context, n *node, after uint32) error {
 	return nil
 }
 
-// keepState keeps the flow as the first state. Each round replaces that stage's outputs, so it can't be
-// a stage whose positions locate records.
+// keepState stores the flow as the iteration's first state. Each round replaces the outputs of the storing stage,
+// so that stage must not be one whose positions identify records.
 func (b *builder) keepState(ctx context.Context, n *node) error {
 	if err := b.keep(ctx, n); err != nil {
 		return err
@@ -119,7 +119,7 @@ func (b *builder) hoist(step *workpb.RepeatStep) {
 	step.First = step.GetBefore() + uint32(len(once)) + 1
 }
 
-// mayVary reports whether a step may make other records of the same input, or have side effects.
+// mayVary reports whether a step may produce different records from the same input, or have side effects.
 func (b *builder) mayVary(step *workpb.Step) bool {
 	return step.GetRead() == nil && (step.GetSql() == nil || slices.Contains(b.volatile, step.GetSql()))
 }
@@ -133,7 +133,8 @@ func declaration(columns []*workpb.Column) string {
 	return strings.Join(list, ", ")
 }
 
-// verifyRepeat checks that the job has an iteration like a step's. The coordinator checks its stage numbers.
+// verifyRepeat checks that the job has an iteration that matches a step. The coordinator checks the step's stage
+// numbers.
 func verifyRepeat(step *workpb.RepeatStep, spec *pb.JobSpec) error {
 	for _, s := range spec.GetStages() {
 		r := s.GetRepeat()

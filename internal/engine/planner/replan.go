@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The size of a subquery's result is unknown until it has run. A plan assumes that it is small, and
-// has a stage after it that measures it. If it is large, that stage plans the whole job again with
-// the measured size. Planning is deterministic, so the stages that have run stay the same.
+// The size of a subquery's result is unknown until the subquery has run. A plan assumes that the result is small,
+// and has a stage that measures it. If the result is large, that stage plans the whole job again with the measured
+// size. Planning is deterministic, so the stages that have already run stay the same.
 
 // addReplan adds the stage that measures the outputs of a read.
 func (b *builder) addReplan(read *workpb.Read) {
@@ -40,8 +40,8 @@ func (b *builder) measures() (n int) {
 	return n
 }
 
-// markReplans gives each ReplanStep of a finished plan the job's time, and the hash of its files. A later plan
-// that finds other files then has other stages.
+// markReplans stores the job's time and a hash of its files in each ReplanStep of a finished plan. If a later plan
+// finds different files, its stages therefore differ.
 func (p *planner) markReplans() {
 	var sum []byte
 	for _, stage := range p.plan.GetStages() {
@@ -64,12 +64,12 @@ type Replan struct {
 	Step *workpb.ReplanStep
 	// Job has the plan with all of its stages.
 	Job *workpb.JobContext
-	// Deps returns what planning needs. Run closes its uploads.
+	// Deps returns the planner's dependencies. Run closes their Uploads.
 	Deps func(context.Context) Deps
 }
 
-// Run plans the job again if the measured outputs are large. The old plan is right in any case, so it
-// stays if the new one fails, or differs in the stages that have run.
+// Run plans the job again if the measured outputs are large. The old plan is still correct, so it is kept if the
+// new planning fails, or changes the stages that have already run.
 func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
 	if len(a.Reads) != 1 {
 		return Forged("it measures %d tables", len(a.Reads))
@@ -91,7 +91,7 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 		return nil
 	}
 	sameChanges := slices.Equal(plan.GetBookmark().GetChangeStages(), old.GetBookmark().GetChangeStages())
-	if !sameChanges { // the coordinator finds them by their old numbers
+	if !sameChanges { // the coordinator finds the change stages by their old numbers
 		return nil
 	}
 	for _, stage := range plan.GetStages() {

@@ -14,7 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// What one worker does not see another may; what is wrong for all is final.
+// A file that one worker can't see may be visible to another, so that failure is not fatal. A mistake that affects
+// all workers is fatal.
 func TestFailuresOfFiles(t *testing.T) {
 	base := t.TempDir()
 	if err := errors.Join(os.Mkdir(base+"/fixed", 0o755), os.Mkdir(base+"/root", 0o755), os.WriteFile(base+"/root/a.txt", []byte("x\n"), 0o644), os.Mkdir(base+"/root/full", 0o755),

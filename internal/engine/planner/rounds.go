@@ -38,7 +38,7 @@ func (r RoundEnd) Run(ctx context.Context, a *processor.Attempt, in processor.In
 // Close does nothing.
 func (RoundEnd) Close() error { return nil }
 
-// isTrue reads the answer of `until`. NULL and no row count as false.
+// isTrue reads the result of the `until` query. NULL and an empty result count as false.
 func isTrue(ctx context.Context, stage string, in processor.Input) (answer bool, err error) {
 	rows := int64(0)
 	for _, part := range in.Parts {

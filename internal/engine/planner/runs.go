@@ -54,7 +54,7 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 	if b.keepsItems() {
 		return cmp.Or(b.cutByItem(hasPositions), b.addSideTables(ctx, false))
 	}
-	// The batches depend on timing, so a later program must not see their bounds.
+	// The batch boundaries depend on timing, so a later program must not see them.
 	b.spreadAnswer = jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord && b.spec.GetFollow() == nil
 	return b.addSideTables(ctx, false)
 }
@@ -68,7 +68,7 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 			return processor.Fatal("stage %s gets the paths of the source's files, but another stage reads their records: give that stage a table", b.name)
 		}
 		return nil
-	case b.flow.source && b.plan.GetDocuments(): // they get positions only as stored records
+	case b.flow.source && b.plan.GetDocuments(): // JSON documents get positions only once they are stored as records
 		return b.table(ctx, func(*workpb.Column) string { return "VARCHAR" })
 	case b.flow.source && b.flow.isText():
 		return b.queryable(ctx)
@@ -79,7 +79,8 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 	return b.table(ctx, nil)
 }
 
-// sourceToSniff returns the job's source, with the format files if a program gets paths, or for media.
+// sourceToSniff returns the job's source. It sets the format to "files" if a program gets paths, or if the input
+// is media files.
 func (p *planner) sourceToSniff() *pb.Source {
 	if jobspec.GivesPaths(p.spec) || p.readsMedia {
 		return &pb.Source{Format: pb.Format_FORMAT_FILES}
@@ -93,7 +94,7 @@ func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) 
 	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES || src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramOnSource(p.spec)
 	isOther := func(f *workpb.Fragment) bool { return f.GetMember() != nil || !source.IsArchive(f.GetPath()) }
 	members, isNamed := source.MembersIn(src, files)
-	if isNamed = isNamed && p.increment != nil; !isNamed { // otherwise see listArchivesWhole
+	if isNamed = isNamed && p.increment != nil; !isNamed { // listArchivesWhole handles the named members of an incremental job
 		members = ""
 	}
 	wantsWholeArchives := takesArchives && !isNamed
@@ -106,7 +107,8 @@ func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) 
 	return source.Members(ctx, src, files, members, options)
 }
 
-// detectMedia sets readsMedia, given all listed files. A program gets the bytes of such files as they are.
+// detectMedia sets p.readsMedia, given all listed files. It does nothing if a program reads the source, because
+// the program gets the files' bytes unchanged.
 func (p *planner) detectMedia(files []*workpb.Fragment) {
 	src := p.spec.GetSource()
 	isChosen := src.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || src.GetRecordStart() != "" || p.spec.GetFollow() != nil

@@ -16,7 +16,7 @@ import (
 func (b *builder) scanTable(t *workpb.Table) *workpb.StagePlan {
 	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &workpb.Scan{Table: withoutFragments(t)}}
 	b.begin(stage, flow{format: source.StepFormat(t.GetFiles().GetFormat()), columns: t.GetColumns(), table: true})
-	if b.flow.format == pb.Format_FORMAT_JSON { // as in a table that is read whole
+	if b.flow.format == pb.Format_FORMAT_JSON { // check all fields, as for a table that is read whole
 		b.flow.members = append(format.NamesOf(t.GetColumns()), "")
 	}
 	return stage
@@ -44,8 +44,8 @@ func scansInput(stage *workpb.StagePlan) bool {
 	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable() == nil
 }
 
-// placeScans appends the fragments of the scanned tables to the plan's, and tells each scanning stage
-// where its fragments are. The source's fragments can't change after it.
+// placeScans appends the fragments of the scanned tables to the plan's fragments, and tells each scanning stage
+// where its fragments are. The source's fragments must not change afterwards.
 func (b *builder) placeScans(ctx context.Context) error {
 	if err := b.countLakeRows(ctx); err != nil {
 		return err
@@ -79,7 +79,7 @@ func (b *builder) placeScans(ctx context.Context) error {
 		scans = append(scans, &workpb.Scan{First: uint32(len(b.plan.GetFragments())), Count: uint32(len(fragments)), Table: withoutFragments(t)})
 		b.plan.Fragments = slices.Concat(b.plan.GetFragments(), proto.CloneOf(t.GetFiles()).GetFragments())
 	}
-	for _, t := range b.tables { // steps have copies of the tables, and read them whole
+	for _, t := range b.tables { // the steps read their copies of the tables whole, so they need no cuts
 		dropCuts(t.GetFiles().GetFragments())
 	}
 	if len(scans) > 1 {
@@ -90,7 +90,7 @@ func (b *builder) placeScans(ctx context.Context) error {
 	return nil
 }
 
-// pointAtScans gives scanning stages the place of their fragments in a plan.
+// pointAtScans tells each scanning stage where its fragments are in a plan.
 func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 	for _, stage := range stages {
 		for _, scan := range plan.GetScans() {
@@ -105,7 +105,7 @@ func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 func (p *planner) index(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.Cut) error {
 	fragments := files.GetFragments()
 	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != workpb.CutRule_CUT_RULE_LATE {
-		dropCuts(fragments) // the job's size counts, and not the row groups
+		dropCuts(fragments) // cut by the job's batch size, and not at row groups
 	}
 	isDatabase := len(fragments) == 1 && fragments[0].GetPostgres() != nil
 	if byRecords := cut.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles(); p.planOnly || !byRecords || isDatabase {

@@ -18,10 +18,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The source converts messages behind a registry to JSON. So they are planned like JSON, but with the columns of their
-// schemas in place of a guess.
+// The source converts messages that use a schema registry to JSON. So they are planned like JSON, but their
+// columns come from their schemas instead of a guess.
 
-// maxSchemaColumnBytes limits the names and types of the columns that schemas give.
+// maxSchemaColumnBytes limits the total size of the column names and types that come from schemas.
 const maxSchemaColumnBytes = 1 << 20
 
 func (p *planner) hasRegistry() bool { return p.spec.GetSource().GetKafka().GetRegistry() != "" }
@@ -65,7 +65,8 @@ func (p *planner) useSchemaColumns(columns []*workpb.Column) error {
 	return nil
 }
 
-// followSchemas is follow for topics behind a registry. It needs no message if the topic has a subject.
+// followSchemas is like follow, for topics with a schema registry. It needs no sample message if the topic has a
+// subject.
 func (p *planner) followSchemas(ctx context.Context) error {
 	p.allowBadRecords()
 	if p.grown != nil {
@@ -121,8 +122,8 @@ func (p *planner) newestMessages(ctx context.Context) ([]*kgo.Record, error) {
 	return sample.messages, nil
 }
 
-// Grow plans a running stream without state again, for the columns that its schemas have gained. It returns the
-// stream's new step, and changes nothing. The columns may come from another worker.
+// Grow replans a running stream without state, after its schemas have gained columns. It returns the stream's new
+// step, and has no side effects. The columns may come from another worker.
 func Grow(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column, deps Deps) (*workpb.StreamStep, error) {
 	for _, c := range columns {
 		if !derive.IsTypeName(c.GetType()) {
@@ -143,7 +144,8 @@ func Grow(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column,
 	return plan.GetStages()[0].GetSteps()[0].GetStream(), nil
 }
 
-// followGrown is followSchemas for Grow. The stream keeps its start, and the form of its files.
+// followGrown is like followSchemas, for Grow. The stream keeps its start position, and the format and partitions
+// of its output files.
 func (p *planner) followGrown(ctx context.Context) error {
 	running := p.job.GetPlan()
 	if running.GetOutputTable() != nil {
@@ -160,8 +162,8 @@ func (p *planner) followGrown(ctx context.Context) error {
 	return p.planStream(ctx, &Beginning{})
 }
 
-// decodeSchemas converts a source behind a registry to records, for a stage that would take its text unchanged. That
-// text is only for the reader, which also finds the messages that are bad.
+// decodeSchemas converts a source with a schema registry to records, for a stage that would otherwise get the
+// source's text unchanged. That text is meant only for the reader, which also detects bad messages.
 func (b *builder) decodeSchemas(ctx context.Context, s *pb.Stage) error {
 	if !b.flow.source || !b.hasRegistry() || s.GetSql() != "" {
 		return nil
@@ -177,8 +179,8 @@ func (b *builder) decodeSchemas(ctx context.Context, s *pb.Stage) error {
 	return nil
 }
 
-// checkPrefix points to the registry if a sample of messages begins with a schema's ID. A job that asks for lines
-// may want them as they are.
+// checkPrefix suggests a schema registry if the sampled messages begin with a schema ID. It skips a job that asks
+// for lines, which may want the raw messages.
 func (p *planner) checkPrefix(sample []byte, asked pb.Format) error {
 	switch {
 	case !kafka.HasPrefix(sample):

@@ -12,21 +12,23 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// leastParquetBytes replaces leastObjectBytes for Parquet, of which a query often fetches only a tenth.
+// leastParquetBytes replaces leastObjectBytes for Parquet, because a query often fetches only a tenth of a Parquet
+// file.
 const leastParquetBytes = 128 << 20
 
 func (b *builder) isRemoteParquet(files *workpb.Plan) bool {
 	return files.GetFormat() == pb.Format_FORMAT_PARQUET && (b.deps.ForHosts || slices.ContainsFunc(files.GetFragments(), source.IsObject))
 }
 
-// addSelections tells each query's step what it needs of remote Parquet files.
+// addSelections tells each query's step which parts of remote Parquet files it needs.
 func (b *builder) addSelections(ctx context.Context) {
 	b.eachQueryOver(b.isRemoteParquet, func(step *workpb.SqlStep, tables []*workpb.Table) {
 		step.Selections = b.selections(ctx, step, tables)
 	})
 }
 
-// noteReadLosses notes what the queries lose of the columns that they read, even if the result lacks these.
+// noteReadLosses adds notes about information that the queries lose when they read columns, even if those columns
+// are not in the result.
 func (b *builder) noteReadLosses(ctx context.Context) {
 	readers := map[*workpb.Plan]*planner{b.plan: b.planner}
 	for _, t := range b.tables {
@@ -51,7 +53,7 @@ func (b *builder) noteReadLosses(ctx context.Context) {
 	})
 }
 
-// eachQueryOver visits the queries that read some kind of files, each with its tables of that kind.
+// eachQueryOver calls visit for each query that reads matching files, and passes the query's matching tables.
 func (b *builder) eachQueryOver(matches func(files *workpb.Plan) bool, visit func(*workpb.SqlStep, []*workpb.Table)) {
 	for _, stage := range b.stages {
 		for i, step := range stage.GetSteps() {

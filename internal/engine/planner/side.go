@@ -12,7 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The limits of the tables beside the input of a program or a function, in bytes of files.
+// These limit the size of the side tables of a program or a function, in bytes of files. A side table is a table
+// that it gets in addition to its input.
 const (
 	// maxSideBytes applies to a table that no query reads.
 	maxSideBytes = 1 << 30
@@ -20,8 +21,8 @@ const (
 	maxSharedBytes = 16 << 20
 )
 
-// addSideTables gives the job's named tables to the last step: a program, or a function that needs
-// their records.
+// addSideTables gives the job's named tables to the last step, which is a program or a function. The argument
+// records is true for a function, which needs the tables' records.
 func (b *builder) addSideTables(ctx context.Context, records bool) error {
 	named, err := b.withoutDatabases(b.named)
 	if err == nil {

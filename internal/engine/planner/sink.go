@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// sink adds the steps that convert and commit the results, and settles the source's cut.
+// sink adds the steps that convert and commit the results, and finalizes how the source is cut.
 func (b *builder) sink(ctx context.Context) (err error) {
 	if b.spec.GetSink().GetPostgres() != nil {
 		return cmp.Or(b.checkDeletes(), b.tableSink(ctx))
@@ -61,7 +61,8 @@ func (b *builder) sink(ctx context.Context) (err error) {
 	return err
 }
 
-// prepareResult returns the result's format, and gives Python's records the one schema that the format may need.
+// prepareResult returns the result's format. If that format needs a single schema, it also unites the records of a
+// Python function.
 func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 	files := b.spec.GetSink().GetFiles()
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
@@ -70,7 +71,7 @@ func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 	if err := b.fitPrinted(ctx); err != nil {
 		return 0, err
 	}
-	if b.tableGivesColumns() && b.flow.varies { // each batch gets them, so that a retry can add to the rows
+	if b.tableGivesColumns() && b.flow.varies { // give each batch the table's columns, so that a retry can add rows
 		b.unite()
 		b.flow.varies = false
 	}
@@ -103,7 +104,7 @@ func (b *builder) convertResult(ctx context.Context, want pb.Format) error {
 	}
 	files := b.spec.GetSink().GetFiles()
 	joinsBatches := (files == nil || files.GetSingle()) && !b.isOneBatch()
-	// A program may write a CSV header for each batch, and a result with declared columns has it once.
+	// A program may write a CSV header for each batch, but a result with declared columns must have only one.
 	repeatsHeader := joinsBatches && b.flow.format == pb.Format_FORMAT_CSV && len(b.flow.columns) > 0
 	if want != pb.Format_FORMAT_LINES && (want != b.flow.format || repeatsHeader) {
 		return b.table(ctx, nil)
@@ -150,9 +151,9 @@ func (b *builder) writeToClient(want pb.Format) (err error) {
 	return err
 }
 
-// filesSink is sink for the format files, whose records need no common schema.
+// filesSink is like sink, for the format "files", whose records need no common schema.
 func (b *builder) filesSink(ctx context.Context) error {
-	b.unite() // within each batch, so that a retry can add to the files
+	b.unite() // unite only within each batch, so that a retry can add files
 	b.flow.varies = false
 	if err := b.table(ctx, nil); err != nil {
 		return err
@@ -195,13 +196,13 @@ func (b *builder) endWithRecords(ctx context.Context) error {
 	return nil
 }
 
-// messageSink is sink for a topic or a webhook. The result goes to the store, and one more stage sends it.
+// messageSink is like sink, for a topic or a webhook. The result goes to the store, and one more stage sends it.
 func (b *builder) messageSink(ctx context.Context) error {
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
 		return processor.Fatal(writesParquet, b.name)
 	}
 	if b.spec.GetSink().GetKafka().GetKey() == "" && len(b.spec.GetSink().GetWebhook().GetKey()) == 0 && !writesAvro(b.spec) {
-		b.unite() // messages need no common columns, so a retry can add to them
+		b.unite() // unite only within each batch: messages need no common columns, and a retry can add more
 		b.flow.varies = false
 		wantsJSON := b.sendsRecords() || b.flow.printed.isTagged() && b.spec.GetSink().GetFormat() != pb.Format_FORMAT_LINES
 		if wantsJSON && b.mayPrintAs(pb.Format_FORMAT_JSON) {

@@ -16,15 +16,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// sortBy sorts the flow's records by SQL expressions, with a range exchange unless the current stage is one
-// batch. Records with equal keys end up in one batch, and keep their order. Label names the keys for the
-// user.
+// sortBy sorts the flow's records by SQL expressions. It uses a range exchange, unless the current stage is one
+// batch. Records with equal keys end up in the same batch, and keep their order. The argument label names the keys
+// for the user.
 func (b *builder) sortBy(ctx context.Context, keys []string, label string) error {
 	if err := b.openSQL(ctx); err != nil {
 		return err
 	}
 	query, columns := "SELECT * FROM batch AS "+sql.SortAlias+" ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
-	b.open() // a stage that collects is one batch
+	b.open() // open the stage first, because a new collecting stage is one batch
 	if !b.isOneBatch() {
 		keyed, err := withKey(query, keys, columns)
 		if err != nil {
@@ -38,8 +38,8 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 	return nil
 }
 
-// withKey appends the exchange's key to the records of a query that sorts them. The sort then doesn't hold
-// it in memory. Columns is nil if they are unknown.
+// withKey extends a sorting query so that it appends the exchange's key to each record. The key is added after the
+// sort, so the sort doesn't hold it in memory. The argument columns is nil if the columns are unknown.
 func withKey(query string, keys []string, columns []*workpb.Column) (step *workpb.SqlStep, err error) {
 	step = &workpb.SqlStep{Query: appendKey(query, keys), Columns: columns}
 	if len(columns) > 0 {
@@ -48,7 +48,7 @@ func withKey(query string, keys []string, columns []*workpb.Column) (step *workp
 	return step, err
 }
 
-// sortKey returns an expression for a BLOB that sorts like some expressions.
+// sortKey returns an expression for a BLOB that sorts in the same order as the given expressions.
 func sortKey(keys []string) string {
 	const direction = ", 'ASC NULLS LAST'"
 	return derive.SortKey(strings.Join(keys, direction+", ") + direction)
@@ -89,8 +89,9 @@ func (b *builder) sortLines(ctx context.Context) error {
 	return nil
 }
 
-// folderKey is the sort key of a column that names folders: the bytes of each value's text. 0.0 and -0.0, or
-// a and A in a collation, are equal but get different folders. All NaNs get one, whatever their sign.
+// folderKey is the sort key of a partition column: the bytes of each value's text. The text is needed because 0.0
+// and -0.0, or a and A in a collation, compare equal but go to different folders. All NaNs go to one folder,
+// whatever their sign.
 const folderKey = `encode(CASE WHEN regexp_matches(typeof(%[1]s), 'FLOAT|DOUBLE') THEN replace(CAST(%[1]s AS VARCHAR), '-nan', 'nan') ELSE CAST(%[1]s AS VARCHAR) END)`
 
 // partitionBy sorts the result by the columns that name its folders, if there are any.

@@ -21,15 +21,17 @@ import (
 const (
 	// largeBytes is the estimated size from which a table is worth an exchange.
 	largeBytes = 32 << 20
-	// splitsBytes is the assumed size of the records that a function reads from splits. The list of the splits says
-	// nothing about it.
+	// splitsBytes is the assumed size of the records that a function reads from splits. The real size can't be
+	// estimated from the list of splits.
 	splitsBytes = 1 << 30
-	// repeatFactor is how many times larger than its broadcast tables a batch should be, since each
-	// batch builds their hash tables again.
+	// repeatFactor is how many times larger a batch should be than its broadcast tables, because each batch
+	// rebuilds their hash tables.
 	repeatFactor = 10
-	// manySlots is the least size of the cluster for which a job that sets its partitions is planned.
+	// manySlots is the minimum number of slots that the planner assumes for a job that sets its number of
+	// partitions.
 	manySlots = 64
-	// forcedPartitions are so few that the joins of a forced plan split them, as they split frequent keys.
+	// forcedPartitions is the number of partitions in a forced plan. It is so small that joins split the
+	// partitions, as they would for frequent keys.
 	forcedPartitions = 31
 )
 
@@ -81,9 +83,9 @@ func (p *planner) large() int64 {
 	return largeBytes
 }
 
-// spread returns the stages with exchanges for a query. There are none if the derivation is as good: on
-// one machine, over small tables, or if each record is processed on its own. The reason is then
-// empty, or says why the query is one batch.
+// spread returns the stages that run a query with exchanges. It returns no stages if the plain derivation is just
+// as good: on one machine, over small tables, or if each record is processed independently. In that case, the
+// reason is either empty or says why the query runs as one batch.
 func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) (stages []*derive.Stage, reason string, err error) {
 	needed := slices.ContainsFunc(tables[1:], func(t *derive.Relation) bool { return !t.Whole })
 	wanted := (b.deps.FleetSlots > 0 || b.large() == 0) && !b.isOneBatch() && bytesOf(tables) > b.large()
@@ -105,7 +107,8 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	if b.deps.Force != nil {
 		partitions = forcedPartitions
 	}
-	mayCarry := b.increment != nil && len(b.spec.GetStages()) > 1 // the bookmark's draft has the numbers of stages
+	// A job that may carry state can't be replanned, because the bookmark's draft refers to stage numbers.
+	mayCarry := b.increment != nil && len(b.spec.GetStages()) > 1
 	isFixed := b.graph.repeats || mayCarry || b.deps.Force != nil // a forced plan must be the plan that runs
 	measures := !lenient && !isFixed
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
@@ -113,7 +116,7 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 		Measures: measures, Measured: b.measured[min(b.measures(), len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 		Repeats: b.inRound,
 	})
-	if len(stages) == 0 && d.Kind != derive.One { // the derivation splits only the input
+	if len(stages) == 0 && d.Kind != derive.One { // the derivation splits only the input, so the other tables are broadcast
 		for _, t := range tables[1:] {
 			if t.Bytes > max(b.deps.SlotBytes, largeBytes) {
 				b.noteBroadcast(t)
@@ -126,8 +129,8 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	return stages, reason, err
 }
 
-// offerSourceAsTable lets stages read a query's input whole, if that is a table of Parquet files. DuckDB then
-// skips what a batch doesn't need, which often beats an exchange.
+// offerSourceAsTable lets stages read a query's whole input as a table, if the input is Parquet files. DuckDB then
+// skips the data that a batch doesn't need, which is often faster than an exchange.
 func (b *builder) offerSourceAsTable(input *derive.Relation) {
 	t, fragments := b.plan.GetTable(), b.plan.GetFragments()
 	if t == nil || !b.flow.source || !input.Columnar || len(fragments) > protocol.MaxInlineFiles || len(input.Columns) != len(b.columns) {
@@ -144,13 +147,13 @@ func (b *builder) offerSourceAsTable(input *derive.Relation) {
 type spreading struct {
 	*builder
 	numbers map[*derive.Stage]uint32
-	// input is the query's input. Reader is the stage, without steps, from which each scan of it is
-	// copied; nil for the job's source.
+	// input is the query's input. The field reader is a stage without steps that serves as the template for each
+	// scan of that input. It is nil if the input is the job's source.
 	input  flow
 	reader *workpb.StagePlan
 }
 
-// addSpread adds the stages of a spread query. Input is its table `batch`.
+// addSpread adds the stages of a spread query. The argument input describes the query's table `batch`.
 func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []*derive.Stage, input *derive.Relation) error {
 	s := &spreading{builder: b, numbers: map[*derive.Stage]uint32{}, input: b.flow}
 	first := stages[0]
@@ -192,7 +195,8 @@ func (b *builder) noteBroadcast(table *derive.Relation) {
 	b.addNote(note.LargeBroadcast.New("name", name))
 }
 
-// gather gives a query's answer as one batch to code that sees batches, however the query was spread.
+// gather collects a query's answer into one batch for code that sees batch boundaries, no matter how the query was
+// spread.
 func (b *builder) gather() {
 	if b.spreadAnswer {
 		b.collect(protocol.OneBatchLabel + "the stage gets the whole answer of the query before it")
@@ -239,8 +243,8 @@ func (s *spreading) read(r derive.Read) *workpb.Read {
 	return read
 }
 
-// readTables makes the tables of the current stage known, and adds the reads of their partitions. addSQL
-// adds the broadcasts.
+// readTables registers the tables of the current stage, and adds the reads of their partitions. addSQL adds the
+// broadcasts.
 func (s *spreading) readTables(ctx context.Context, stage *derive.Stage) error {
 	for _, r := range stage.Tables {
 		read := s.read(r)
@@ -259,7 +263,7 @@ func (s *spreading) readTables(ctx context.Context, stage *derive.Stage) error {
 	return nil
 }
 
-// repeat notes that each batch of the current stage reads tables of some size.
+// repeat records that every batch of the current stage reads tables of the given size.
 func (b *builder) repeat(bytes int64) {
 	if bytes > smallSource {
 		b.open().Cut.LeastBytes += repeatFactor * bytes

@@ -39,7 +39,7 @@ func graphOf(stages []*workpb.StagePlan) string {
 	return strings.Join(list, ", ")
 }
 
-// largeCSV writes a file of a size. Only its start, which planning reads, has records.
+// largeCSV writes a file of the given size. Only its start has records, because planning reads nothing else.
 func largeCSV(t *testing.T, name string, bytes int64) {
 	writeFile(t, name, "id,few,text\n"+repeated(40_000, "", func(i int) string { return fmt.Sprintf("%d,%d,%s\n", i, i%3, strings.Repeat("x", 500)) }))
 	if err := os.Truncate(name, bytes); err != nil {
@@ -75,7 +75,7 @@ func TestLargeQueries(t *testing.T) {
 		{"stages: [{sql: '" + join + "'}]", "one", exchanged},
 		{"stages: [{command: cat, command_options: {output_format: csv}, columns: id BIGINT}, {sql: '" + join + "'}]", "source, collect",
 			"source, source, partitions forward[1], partitions hash[3] hash[2], collect"},
-		// A bad record must be met once, and so the input is stored for its two readers.
+		// A bad record must be read only once, so the input is stored for its two readers.
 		{"limits: {max_bad: 1}\nstages: [{sql: 'SELECT a.id FROM input a JOIN input USING (id)'}]", "one",
 			"source, partitions forward[1], partitions forward[1], partitions hash[2] hash[3]"},
 	} {

@@ -19,7 +19,7 @@ import (
 // flow describes the output of the steps so far.
 type flow struct {
 	format pb.Format
-	// columns of the records; nil if they are unknown.
+	// columns are the columns of the records, or nil if they are unknown.
 	columns []*workpb.Column
 	// source means that no step has read the source yet.
 	source bool
@@ -44,7 +44,8 @@ type flow struct {
 	table bool
 	// members and unread are for the query that reads files of text: see SqlStep.
 	members, unread []string
-	// window has the columns that each identify a stream's whole windows.
+	// window lists the columns that identify a stream's window. Any one of them is enough to identify a whole
+	// window.
 	window []string
 }
 
@@ -70,28 +71,30 @@ type builder struct {
 	followed
 
 	stages []*workpb.StagePlan
-	// current is the stage that takes the next step; nil after one ended.
+	// current is the stage that takes the next step. It is nil after a stage has ended.
 	current *workpb.StagePlan
 	flow    flow
-	// spreadAnswer means that the current stage has a query's answer in several batches, whose bounds must
+	// spreadAnswer means that the current stage has a query's answer in several batches, whose boundaries must
 	// stay hidden from the user's code.
 	spreadAnswer bool
-	// bounds says what the user's code learns about the cut of the source. It only rises.
+	// bounds says how much the user's code can see of the source's batch boundaries. It only ever increases.
 	bounds bounds
 	// numbered means that the positions of the source's text must be the numbers of its records.
 	numbered bool
-	// combined is the number of first stages whose results a later step combines.
+	// combined is the number of leading stages whose results a later step combines.
 	combined int
-	// hasOutputNames means that each batch of the stage with the index namedStage has a named output file.
+	// hasOutputNames means that each batch of one stage has a named output file. namedStage is the index of that
+	// stage.
 	hasOutputNames bool
 	namedStage     int
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
 	// sourceCopy is the number of the stage that copies the source from PostgreSQL; 0 if there is none.
 	sourceCopy uint32
-	// copiedTables are the other tables that a stage copies from PostgreSQL. In `tables`, stored ones replace them.
+	// copiedTables are the other tables that a stage copies from PostgreSQL. In b.tables, they are replaced by
+	// their stored copies.
 	copiedTables []*workpb.Table
-	// copies has the stages that only give a table a key, each with the key's SQL.
+	// copies holds the stages whose only purpose is to partition a table by a key. Each maps to the key's SQL.
 	copies map[*workpb.StagePlan]string
 	// volatile are the queries that may give other rows each time.
 	volatile []*workpb.SqlStep
@@ -99,7 +102,8 @@ type builder struct {
 	joinedIn string
 	// inRound means that the stages of an iteration are being added.
 	inRound bool
-	// carried describes the queries so far whose state an incremental job carries.
+	// carried describes the queries, among those added so far, whose state an incremental job carries between
+	// runs.
 	carried []*bookmarkpb.CarriedQuery
 }
 
@@ -107,11 +111,12 @@ type builder struct {
 type adding struct {
 	// name is the name that new stages of the plan get.
 	name string
-	// last is the stage's node, or the source before the first stage. Input is the node that it reads.
+	// last is the node of this stage, or the source before the first stage. The field input is the node that it
+	// reads.
 	last, input *node
 	// next is the user's stage that reads its output; nil for the sink.
 	next *pb.Stage
-	// traits are those of its query, if it has one.
+	// traits are the traits of the stage's query, if it has one.
 	traits derive.Traits
 }
 
@@ -121,13 +126,13 @@ type bounds int
 const (
 	boundsHidden bounds = iota
 	boundsSeen          // a function gets each batch in one call
-	boundsMatter        // a program or a query over `batch` answers for each batch
+	boundsMatter        // a program or a query over `batch` gives one result per batch
 )
 
-// reveal notes that a step shows the bounds of batches to the user's code.
+// reveal records that a step exposes batch boundaries to the user's code.
 func (b *builder) reveal(how bounds) { b.bounds = max(b.bounds, how) }
 
-// isOneBatch reports whether the latest stage is one batch. It then takes all further steps.
+// isOneBatch reports whether the latest stage is one batch. Such a stage takes all further steps.
 func (b *builder) isOneBatch() bool {
 	return len(b.stages) > 0 && lastOf(b.stages).GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }
@@ -177,7 +182,8 @@ func (b *builder) open() *workpb.StagePlan {
 	return b.current
 }
 
-// keepsName reports whether a query joins the only stage that has a name which the user has given.
+// keepsName reports whether the current stage keeps its name when a query joins it. It does if the user gave the
+// name, and no other stage has that name.
 func (b *builder) keepsName() bool {
 	name := b.current.GetName()
 	given := strings.Trim(name, "0123456789.") != "" && len(b.current.GetSteps()) > 0
@@ -185,15 +191,16 @@ func (b *builder) keepsName() bool {
 	return given && !elsewhere && b.last.stage.GetSql() != ""
 }
 
-// begin appends a stage that names its own inputs. It takes the next step, and in is that step's input.
+// begin appends a stage that names its own inputs. The stage takes the next step, and the flow in describes that
+// step's input.
 func (b *builder) begin(stage *workpb.StagePlan, in flow) {
 	stage.Name, stage.InputFormat = b.name, in.format
 	b.stages, b.current, b.flow = append(b.stages, stage), stage, in
 	b.spreadAnswer = false
 }
 
-// defaultPartitions is the number of partitions of an exchange. The coordinator joins neighbours into
-// batches by their measured size.
+// defaultPartitions is the default number of partitions of an exchange. The coordinator groups adjacent partitions
+// into batches by their measured size.
 const defaultPartitions = 1 << 14
 
 // partitions returns the number of partitions of the job's exchanges.
@@ -201,8 +208,8 @@ func (b *builder) partitions() uint32 {
 	return cmp.Or(b.spec.GetBatch().GetPartitions(), defaultPartitions)
 }
 
-// partitioned returns a stage without steps that reads partitions. If the job sets their number, each
-// is one batch.
+// partitioned returns a stage without steps that reads partitions. If the job sets the number of partitions, each
+// partition is one batch.
 func (b *builder) partitioned(reads ...*workpb.Read) *workpb.StagePlan {
 	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}
 	if n := b.spec.GetBatch().GetPartitions(); n > 0 {
@@ -211,7 +218,7 @@ func (b *builder) partitioned(reads ...*workpb.Read) *workpb.StagePlan {
 	return &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: b.partitions(), Cut: cut, Reads: reads}
 }
 
-// add appends a step to the current stage. Out describes the step's output.
+// add appends a step to the current stage. The argument out describes the step's output.
 func (b *builder) add(step *workpb.Step, requires string, out flow) *workpb.StagePlan {
 	stage := b.open()
 	stage.Steps = append(stage.Steps, step)
@@ -230,8 +237,8 @@ func require(stage *workpb.StagePlan, name string) {
 // end ends the current stage: the next step reads all of its outputs at once.
 func (b *builder) end() { b.current = nil }
 
-// collect makes the further steps one batch. An unread source is then not cut; otherwise the outputs
-// so far are collected.
+// collect makes all further steps run in one batch. If no step has read the source yet, the source is simply not
+// cut. Otherwise a new stage collects the outputs so far.
 func (b *builder) collect(reason string) {
 	switch {
 	case b.isOneBatch():

@@ -16,8 +16,8 @@ type stored struct {
 	bytes int64
 }
 
-// store makes the outputs of stages a table that later queries can name. The name must be new. The
-// columns have their true types, and the outputs have the types of derive.Carry.
+// store registers the outputs of stages as a table that later queries can name. The name must be new. The argument
+// columns has the true types, whereas the outputs are stored in the types of derive.Carry.
 func (b *builder) store(ctx context.Context, name string, columns []*workpb.Column, s stored) error {
 	if err := b.openSQL(ctx); err != nil {
 		return err

@@ -19,8 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// tableSampleBytes is the size of a table's sample. It covers most tables, because a table that is
-// read whole can't skip bad records.
+// tableSampleBytes is the size of a table's sample. It is large enough to cover most tables completely, because a
+// table that is read whole can't skip bad records.
 const tableSampleBytes = 16 << 20
 
 // findTables lists the files of the tables that the job reads. It replaces p.spec with one whose queries read
@@ -94,7 +94,7 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 			continue
 		}
 		if err := p.listLakeTable(ctx, t, options); err != nil {
-			return err // it names the table
+			return err // the error already names the table
 		} else if t.GetFiles() != nil {
 			continue
 		}
@@ -104,7 +104,8 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 		} else if err != nil {
 			return ofTable(t, err)
 		}
-		hasMembers := slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetMember() != nil }) // their readers notice a change
+		// Archive members need no listing, because their readers notice a change.
+		hasMembers := slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetMember() != nil })
 		if options.Uploads == nil && len(jobspec.Stages(p.spec)) > 1 && !hasMembers {
 			p.listings[t] = listingOf(t, fragments)
 		}
@@ -156,7 +157,7 @@ func (p *planner) chooseSource(ctx context.Context) error {
 	return ofTable(t, p.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]))
 }
 
-// ofTable makes an error name its table.
+// ofTable adds a table's name to an error.
 func ofTable(t *workpb.Table, err error) error {
 	err = failure(err)
 	f, _ := errors.AsType[*processor.Failure](err)
@@ -171,7 +172,8 @@ func ofTable(t *workpb.Table, err error) error {
 	})
 }
 
-// describeTable detects the format and the columns of a table as for a source, once.
+// describeTable detects the format and the columns of a table, in the same way as for a source. It does so only
+// once.
 func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	if t.GetColumns() != nil {
 		return nil
@@ -208,11 +210,12 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	return nil
 }
 
-// useOptions sets the spec's source to a table's, whose fragments are in the plan. It leaves out the
-// job's defaults that can only be meant for other tables. Own are the table's own options.
+// useOptions sets the spec's source to the source of a table, whose fragments are in the plan. It drops those of
+// the job's default options that can only be meant for other tables. The argument own holds the table's own
+// options.
 func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Source) (err error) {
 	src, fragments := proto.CloneOf(t.GetSource()), p.plan.GetFragments()
-	if len(fragments) == 0 { // an incremental job's files may still come
+	if len(fragments) == 0 { // an incremental job's files may arrive later
 		p.spec.Source = src
 		return nil
 	}
@@ -238,7 +241,8 @@ func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Sourc
 	return err
 }
 
-// formatOfContent returns the format of a table's file whose name shows none, such as a pipe.
+// formatOfContent detects the format of a table's file from its content. It is for files whose name implies no
+// format, such as a pipe.
 func (p *planner) formatOfContent(ctx context.Context, src *pb.Source, f *workpb.Fragment) (pb.Format, error) {
 	plain := &pb.Source{Files: src.GetFiles(), Compression: src.GetCompression(), Encoding: src.GetEncoding(), MaxRecordBytes: src.MaxRecordBytes}
 	quiet := p.source

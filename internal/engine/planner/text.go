@@ -22,9 +22,11 @@ import (
 )
 
 const (
-	// mostSampled replaces source.SampleFiles if the whole input is no larger than the sample.
+	// mostSampled is the maximum number of sampled files if the whole input is no larger than the sample. It
+	// replaces source.SampleFiles in that case.
 	mostSampled = 1024
-	// maxColumns is the width of the widest CSV that can be queried. DuckDB plans a wider one for minutes.
+	// maxColumns is the maximum number of columns in a CSV that can be queried. DuckDB would take minutes to plan
+	// a wider one.
 	maxColumns = 100_000
 	// shownBytes is how much of a line or a value a message shows.
 	shownBytes = 60
@@ -36,7 +38,7 @@ type fileStart struct {
 	reader.Sample
 }
 
-// starts reads the sample: the starts of some files, in their order. Blank ones are left out.
+// starts reads the sample, which consists of the starts of some files, in their order. Blank files are left out.
 func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
 	if len(p.plan.GetPartitions()) > 0 {
 		return p.messages, nil
@@ -90,7 +92,8 @@ func (p *planner) readCSV(ctx context.Context) error {
 		return err
 	}
 	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, settled)}
-	if !files.table.Header && !given.HasHeader && p.assumesObjects() { // a batch can't tell a header from a record
+	// If no header was found, open all objects, because a batch can't tell a header from a record.
+	if !files.table.Header && !given.HasHeader && p.assumesObjects() {
 		p.source.OpenAll = true
 		return p.sniff(ctx)
 	}
@@ -164,7 +167,7 @@ func (f *csvFiles) conflict(first, second int, text string, args ...any) error {
 	return source.Problemf("%s: %s", a, fmt.Sprintf(text, append([]any{b}, args...)...))
 }
 
-// checkQuotes refuses files of which one has single quotes and another double quotes.
+// checkQuotes refuses an input in which one file uses single quotes and another uses double quotes.
 func (f *csvFiles) checkQuotes() error {
 	given := f.given
 	given.Delimiter, given.HasDelimiter = f.table.Delimiter, true
@@ -189,7 +192,7 @@ func (f *csvFiles) checkQuotes() error {
 	return nil
 }
 
-// checkNoHeader refuses a file with a header among files that were found to have none.
+// checkNoHeader refuses a file that has a header, if detection has concluded that the files have none.
 func (f *csvFiles) checkNoHeader() error {
 	if f.table.Header || f.given.HasHeader {
 		return nil
@@ -207,12 +210,12 @@ func (f *csvFiles) checkNoHeader() error {
 	return nil
 }
 
-// unite adds the sampled files to the table, and the first file with each other header. It numbers
-// the headers in the plan if there are several.
+// unite adds the sampled files to the table. It also adds the first file for each header that was not in the
+// sample. If there are several distinct headers, it numbers them in the plan.
 func (f *csvFiles) unite(ctx context.Context) error {
 	var headers []*workpb.Header
-	numbers := map[string]uint32{} // of the headers, by their names
-	byLine := map[string]uint32{}  // of the headers, by their files' first lines
+	numbers := map[string]uint32{} // the number of each header, by its column names
+	byLine := map[string]uint32{}  // the number of each header, by the first line of its files
 	first, sampled := -1, f.starts
 	for i, fragment := range f.plan.GetFragments() {
 		s, line := fileStart{fragment: i}, f.headerLine(i)
@@ -261,8 +264,8 @@ func (f *csvFiles) unite(ctx context.Context) error {
 	return nil
 }
 
-// headerLine returns a file's header if that is its first line, which is known without another
-// read. Otherwise it returns "".
+// headerLine returns a file's header if the header is the file's first line, which is already known. Otherwise it
+// returns "".
 func (f *csvFiles) headerLine(fragment int) string {
 	line := f.sniffed.FirstLines[fragment]
 	if _, header := f.table.Head([]byte(line+"\n"), false); f.table.CarriageReturn || len(header) != len(line)+1 {
@@ -271,8 +274,8 @@ func (f *csvFiles) headerLine(fragment int) string {
 	return line
 }
 
-// names returns the column names of a file, and reads as much of its start as that takes. Names
-// that SQL can't have are replaced: programs can still read such a file.
+// names returns the column names of a file, and reads as much of the file as necessary. Names that are invalid in
+// SQL are replaced rather than refused, because programs can still read such a file.
 func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err error) {
 	names, ok := f.table.Names(s.Sample)
 	for size := int64(sampleBytes / source.SampleFiles); !ok; size *= 4 {
@@ -303,7 +306,7 @@ func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err
 // checkUnion checks a file whose columns differ from those of the first file.
 func (f *csvFiles) checkUnion(first int, known []string, s fileStart, names []string) error {
 	leader := f.starts[f.table.Leader].fragment
-	for _, other := range []fileStart{s, f.starts[0]} { // either may be the one in another dialect
+	for _, other := range []fileStart{s, f.starts[0]} { // either of the two files may be the one with a different dialect
 		own := reader.DetectCSV([]reader.Sample{other.Sample}, f.given)
 		if what := f.difference(own, other); what != "" && other.fragment != leader {
 			return f.conflict(other.fragment, leader, "is written differently from %s: %s, or read them in separate jobs", what)

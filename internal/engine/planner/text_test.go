@@ -171,7 +171,8 @@ func TestFolderTypes(t *testing.T) {
 	}
 }
 
-// csvKinds are values for columns. Ours is the type where docs/reference/input.md lists an exception.
+// csvKinds are values for test columns. The field ours is Millrace's type, if docs/reference/input.md lists it as
+// an exception from DuckDB's.
 var csvKinds = []struct{ values, ours string }{
 	{"1|-20|0|9223372036854775807", ""}, {"1.5|-2e3|.5|0.25", ""}, {"true|FALSE", ""}, {"t|no", "VARCHAR"}, {"12e3|45e1", "VARCHAR"}, {"01220|007", ""}, {"+431|+432", ""},
 	{"10:00:00|23:59:59.5|1:02", ""}, {"2026-01-02|1969-12-31|2024-2-29", ""}, {"2026-01-02 10:00:00|2026-01-02T10:00:00.123456789", ""},

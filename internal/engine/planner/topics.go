@@ -30,7 +30,8 @@ import (
 const (
 	// offsetsPart is the part of a bookmark that has a bookmarkpb.Offsets.
 	offsetsPart = "offsets"
-	// newestSampled is how many offsets at the end of a partition join the sample, because producers add fields.
+	// newestSampled is the number of offsets at the end of a partition that are added to the sample, because
+	// producers add fields over time.
 	newestSampled = 100
 )
 
@@ -79,16 +80,16 @@ func (p *planner) readTopics(ctx context.Context) error {
 	return p.describeMessages(ctx, sample)
 }
 
-// mayReadTombstones reports whether the job has new offsets, and a query that may ask for tombstones. The sample
-// leaves those out.
+// mayReadTombstones reports whether the job has new offsets, and has a query that may ask for tombstones. The
+// sample doesn't include tombstones.
 func (p *planner) mayReadTombstones() bool {
 	column := regexp.MustCompile(`(?i)` + format.KafkaTombstone)
 	return slices.ContainsFunc(p.plan.Partitions, func(part *workpb.Partition) bool { return part.From < part.To }) &&
 		slices.ContainsFunc(jobspec.Stages(p.spec), func(s *pb.Stage) bool { return column.MatchString(s.GetSql()) })
 }
 
-// chooseOffsets gives the plan the partitions that have unread offsets, or else the longest one. It returns the offsets
-// that are done after the job.
+// chooseOffsets gives the plan the partitions that have unread offsets, or the longest partition if none has. It
+// returns the offsets that will be done after the job.
 func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *bookmarkpb.Offsets) (*bookmarkpb.Offsets, error) {
 	src := p.spec.GetSource()
 	list, err := kafka.List(ctx, client, src.GetKafka())
@@ -122,8 +123,8 @@ func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *b
 	return next, nil
 }
 
-// firstOffsets completes the offsets of earlier runs. A new partition of their topics begins at 0, and a
-// new topic at source.since.
+// firstOffsets returns the offset at which each partition starts, based on the offsets of earlier runs. A new
+// partition of a known topic starts at 0, and a new topic starts at source.since.
 func (p *planner) firstOffsets(ctx context.Context, client *kgo.Client, list []*workpb.Partition, done kafka.Offsets) (first kafka.Offsets, err error) {
 	first = kafka.Offsets{}
 	if src := p.spec.GetSource(); src.GetSince() != nil {
@@ -147,12 +148,12 @@ type topicSample struct {
 	messages []*kgo.Record // as they were fetched
 	text     []byte
 	records  int64
-	hasNew   bool // it has a record that the job reads
-	partial  bool // the job may read other records too
+	hasNew   bool // the sample has a record that the job reads
+	partial  bool // the job may also read records outside the sample
 }
 
-// sampleTopics reads the oldest and the newest messages that the job reads of some partitions. Without any,
-// earlier messages give the columns.
+// sampleTopics samples some partitions: it reads the oldest and the newest of the messages that the job will read.
+// If there are no such messages, it samples earlier ones to detect the columns.
 func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client, parts []*workpb.Partition) (*topicSample, error) {
 	s := &topicSample{}
 	size := sampleBytes / 2 / min(len(parts), source.SampleFiles)
@@ -177,7 +178,7 @@ func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client, parts []
 	return s, err
 }
 
-// add appends about size bytes of messages. The job's batches will report a gap.
+// add appends about size bytes of messages to the sample. It ignores a gap, which the job's batches will report.
 func (s *topicSample) add(ctx context.Context, src *pb.Source, read iter.Seq2[[]*kgo.Record, error], size int) error {
 	full := len(s.text) + size
 	for messages, err := range read {
@@ -203,9 +204,9 @@ func (s *topicSample) add(ctx context.Context, src *pb.Source, read iter.Seq2[[]
 	return nil
 }
 
-// formatOfMessages returns the job's format, or else that of earlier runs, or else a guess.
+// formatOfMessages returns the format that the job sets, or else the format of earlier runs, or else a guess.
 func (p *planner) formatOfMessages(sample []byte, earlier pb.Format) pb.Format {
-	src, lead := p.spec.GetSource(), 0 // of the JSON objects over the other messages
+	src, lead := p.spec.GetSource(), 0 // lead counts the JSON objects minus the other messages
 	for line := range bytes.Lines(sample[:min(len(sample), smallSource)]) {
 		if source.FormatOfText(line, true) == pb.Format_FORMAT_JSON {
 			lead++
@@ -230,7 +231,7 @@ func (p *planner) formatOfMessages(sample []byte, earlier pb.Format) pb.Format {
 
 // describeMessages is sniff for topics.
 func (p *planner) describeMessages(ctx context.Context, sample *topicSample) error {
-	if p.hasRegistry() { // a message of JSON may have more than its schema, so no sample is all there is
+	if p.hasRegistry() { // a JSON message may have fields beyond its schema, so p.seen stays false
 		return p.readSchemas(ctx, sample.messages)
 	}
 	p.topics, p.seen = true, !sample.partial

@@ -11,16 +11,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The columns of a Python function's undeclared results are known when its last call has ended. A query waits for
-// that, and only the values that it uses are stored meanwhile. But a query that treats each row alone doesn't wait if
-// that would hold up a later function, or keep a LIMIT from stopping the calls.
+// The columns of a Python function's undeclared results are known only after its last call has ended. A following
+// query waits for that, and meanwhile only the values that it uses are stored. But a query that processes each row
+// independently doesn't wait if waiting would hold up a later function, or keep a LIMIT from stopping the calls.
 
-// chain yields the stage that is being added, and each next one while that reads nothing else, and is its only reader.
+// chain yields the stage that is being added, and then the following stages. It continues as long as each stage
+// reads only its predecessor, and is that predecessor's only reader.
 func (b *builder) chain() iter.Seq[*node] {
 	return b.chainAt(slices.Index(b.graph.stages, b.last), b.input)
 }
 
-// chainAt is chain from the stage with an index, which must read previous.
+// chainAt is like chain, but starts at the stage with the given index. That stage must read the node previous.
 func (b *builder) chainAt(at int, previous *node) iter.Seq[*node] {
 	return func(yield func(*node) bool) {
 		for i := at; at >= 0 && i < len(b.graph.stages); i++ {
@@ -33,7 +34,8 @@ func (b *builder) chainAt(at int, previous *node) iter.Seq[*node] {
 	}
 }
 
-// addFlowing adds a query over undeclared results if it should not wait for them. Otherwise it prepares the wait.
+// addFlowing adds a query over undeclared results if the query should not wait for all of them. Otherwise it
+// prepares for the wait.
 func (b *builder) addFlowing(ctx context.Context, d *derive.Derivation) (added bool, err error) {
 	if !b.flow.raw || d.Kind != derive.One || b.isOneBatch() {
 		return false, nil
@@ -53,8 +55,8 @@ func (b *builder) addFlowing(ctx context.Context, d *derive.Derivation) (added b
 	return true, nil
 }
 
-// findFlowing reports whether the next queries treat each row alone, up to a function or a LIMIT. It then gives
-// their nodes their steps.
+// findFlowing reports whether the next queries process each row independently, and lead to a function or a LIMIT.
+// If so, it sets node.flowing for each of these queries.
 func (b *builder) findFlowing(ctx context.Context) bool {
 	steps, leads := map[*node]*workpb.SqlStep{}, false
 	for n := range b.chain() {
@@ -63,7 +65,8 @@ func (b *builder) findFlowing(ctx context.Context) bool {
 			leads = n.stage.GetPython() != "" && len(n.stage.GetPythonOptions().GetGroupBy()) == 0
 			break
 		}
-		if leads = usage.TakesFirst; leads || usage.ReadsMembers || usage.ReadsAmbiguous { // a record batch may lack them
+		// A query that reads members or ambiguous names must wait, because a single record batch may lack them.
+		if leads = usage.TakesFirst; leads || usage.ReadsMembers || usage.ReadsAmbiguous {
 			break
 		}
 		steps[n] = &workpb.SqlStep{RowByRow: true, Names: usage.Names}
@@ -95,8 +98,8 @@ func runsRowByRow(s *workpb.StagePlan) bool {
 	return len(s.GetSteps()) > 0 && s.GetSteps()[0].GetSql().GetRowByRow() && s.GetCut().GetRule().IsLate()
 }
 
-// uniteInBatches is uniteAll for a large input on several machines; otherwise it does nothing. One batch only finds
-// the columns, and many batches convert the records.
+// uniteInBatches is like uniteAll, for a large input on several machines. In other cases it does nothing. A single
+// batch only determines the columns, and many batches then convert the records.
 func (b *builder) uniteInBatches() {
 	keepsBatches := b.keepsItems() || b.increment != nil
 	if !b.flow.varies || !b.exchangesValues() || keepsBatches {

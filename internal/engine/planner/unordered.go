@@ -40,8 +40,9 @@ func (b *builder) trackOrder(query derive.Traits) {
 	}
 }
 
-// checkDeletes refuses deletes that may overtake other changes of their keys. A LEFT JOIN, for one, gives the records
-// without a partner last, and most deletes have none. A stream's upserts get only a warning, since keys may be unique.
+// checkDeletes refuses a job in which a delete could overtake other changes to the same key. For example, a LEFT
+// JOIN returns the unmatched records last, and most deletes are unmatched. A stream's upserts get only a warning,
+// because their keys may be unique.
 func (b *builder) checkDeletes() error {
 	to := b.spec.GetSink().GetPostgres()
 	if to == nil || b.joinedIn == "" {

@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// unusedBy returns the columns of its input that a chain of stages neither reads nor passes on.
+// unusedBy returns the input columns that a chain of stages neither reads nor passes on.
 func (b *builder) unusedBy(ctx context.Context, chain iter.Seq[*node]) *workpb.BlankStep {
 	var read []string
 	step := &workpb.BlankStep{}
@@ -49,8 +49,8 @@ func (b *builder) usageOf(ctx context.Context, n *node) *derive.Usage {
 	return usage
 }
 
-// unusedColumns returns those declared columns of the stage being added that no later stage uses. One column
-// always stays, so that the records can be counted.
+// unusedColumns returns the declared columns of the stage being added that no later stage uses. At least one
+// column is always kept, so that the records can be counted.
 func (b *builder) unusedColumns(ctx context.Context, declared []*workpb.Column) []string {
 	blank := b.unusedBy(ctx, b.chainAt(slices.Index(b.graph.stages, b.last)+1, b.last))
 	unused := slices.DeleteFunc(format.NamesOf(declared), func(name string) bool {

@@ -30,7 +30,7 @@ import (
 // Verify uses the Roots, Network, Queries and Uploads of deps.
 func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	planned := &workpb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
-	if len(job.GetPlan().GetStages()) > 0 { // a stage that replans sees the others, and each is verified when it runs
+	if len(job.GetPlan().GetStages()) > 0 { // skip the other stages that a replanning stage sees; each is verified when it runs
 		planned.Plan = proto.CloneOf(job.GetPlan())
 		planned.Plan.Stages = nil
 	}
@@ -70,7 +70,7 @@ func tablesOf(ctx context.Context, spec *pb.JobSpec, deps Deps) ([]*workpb.Table
 	return c.Tables, nil
 }
 
-// verifyPart checks one message of a plan, without the messages in it.
+// verifyPart checks one message of a plan, but not the messages nested in it.
 func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps Deps) error {
 	switch p := part.(type) {
 	case *workpb.StagePlan:
@@ -133,7 +133,7 @@ func verifyStage(stage *workpb.StagePlan, spec *pb.JobSpec) error {
 	return nil
 }
 
-// verifyNeeds checks that a step has the cores, GPUs and labels of its stage of the job.
+// verifyNeeds checks that a step asks for the same cores, GPUs and labels as its stage in the job.
 func verifyNeeds(step *workpb.Step, spec *pb.JobSpec) error {
 	code := usersCodeOf(step)
 	stages := slices.DeleteFunc(jobspec.Stages(spec), func(s *pb.Stage) bool { return !asksFor(spec, s, code) })
@@ -157,11 +157,12 @@ func usersCodeOf(step *workpb.Step) proto.Message {
 	return nil
 }
 
-// verifyWindow checks a window's SQL. Its start is pasted into other statements. Text that
-// parses in both kinds of brackets can't close either, or end in a comment.
+// verifyWindow checks a window's SQL. The window's start expression is pasted into other statements, so it must
+// not break out of its context. The check parses it inside both (…) and […]. Text that passes both can't close
+// either bracket, or end in a comment.
 func verifyWindow(ctx context.Context, w *workpb.Window, deps Deps) error {
-	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ") // other queries have no parameter
-	start := cmp.Or(w.GetStart(), "NULL")                   // a DISTINCT's window has none
+	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ") // replace the parameter, because other queries can't have one
+	start := cmp.Or(w.GetStart(), "NULL")                   // a DISTINCT's window has no start
 	for _, query := range []string{of, "SELECT (" + start + ")", "SELECT [" + start + "]"} {
 		if err := verifyQuery(ctx, &workpb.SqlStep{Query: query}, deps); err != nil {
 			return err
@@ -183,7 +184,7 @@ func asksFor(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool {
 		return s.GetCommand() != "" && asksForCommand(spec, s, p)
 	case *workpb.PythonStep:
 		options := pythonOptions(s)
-		options.Module = p.GetOptions().GetModule() // the spec's module runs in its place
+		options.Module = p.GetOptions().GetModule() // ignore the step's module, because the spec's module runs instead
 		return s.GetPython() != "" && s.GetPython() == p.GetFunction() && proto.Equal(options, p.GetOptions())
 	case *workpb.FunctionStep:
 		return s.GetFunction() != "" && s.GetFunction() == p.GetName()

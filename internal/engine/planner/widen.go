@@ -15,15 +15,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// rescanBytes is how much of the input the planning of a restart reads. One worker does that
-// alone, so it can't be all of a large input.
+// rescanBytes is how much of the input is read when a restart is planned. A single worker does that, so it can't
+// read all of a large input.
 const rescanBytes = 1 << 30
 
-// refineGuesses prepares the guessed columns for values that don't fit: it finds the columns that
-// a restart may read as text, and gives a job that has started again its wider types.
+// refineGuesses prepares the guessed columns for values that don't fit. It finds the columns that a restart may
+// read as text. For a restarted job, it also applies the wider types.
 func (p *planner) refineGuesses(ctx context.Context) (err error) {
 	guessed := slices.DeleteFunc(slices.Clone(p.plan.GetColumns()), func(c *workpb.Column) bool { return !c.GetGuessed() })
-	var queries []string // of the leading SQL stages
+	var queries []string // the queries of the leading SQL stages
 	for _, s := range p.spec.GetStages() {
 		if s.GetSql() == "" {
 			break
@@ -41,7 +41,8 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 		c.Empty = c.GetEmpty() && later && !slices.Contains(p.plan.GetPassedOn(), c.GetName())
 	}
 	for _, c := range p.plan.GetColumns() {
-		// A stream's few first records can't tell prices from versions, and it would set 12.50 aside after 12.5.
+		// Turn the check for version numbers off, for example in a stream. Its few first records can't distinguish
+		// prices from versions, so it would set 12.50 aside after seeing 12.5.
 		if p.seen || p.spec.GetFollow() != nil || c.GetType() != "DOUBLE" {
 			c.Versions = ""
 		}
@@ -53,9 +54,9 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 	return nil
 }
 
-// widen applies wider types, and returns the columns that have changed. A hostile worker may have
-// chosen the types, so they apply only to guessed columns, and only as far as they are wider. The
-// columns stay guessed: a value that would lose information in the new type is a bad record.
+// widen applies wider types, and returns the columns that have changed. A hostile worker may have chosen the
+// types, so they are applied only to guessed columns, and only if they really are wider. The columns still count
+// as guessed: a value that would lose information in the new type is a bad record.
 func (p *planner) widen(list []*pb.Widening) (changed []*workpb.Column) {
 	for _, w := range list {
 		if w.GetTable() != p.tableName {
@@ -65,7 +66,7 @@ func (p *planner) widen(list []*pb.Widening) (changed []*workpb.Column) {
 		if w.GetTimeFormat() != "" && c.GetOrderGuessed() {
 			changed = append(changed, p.reorder()...)
 		}
-		if c.GetEmpty() { // it has numbers after all; text in it still makes it VARCHAR
+		if c.GetEmpty() { // the column has numbers after all; any text still widens it to VARCHAR
 			c.Type, c.Empty, p.plan.PassedOn = "BIGINT", false, append(p.plan.PassedOn, c.GetName())
 		} else if t := reader.Widen(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
 			continue
@@ -77,7 +78,7 @@ func (p *planner) widen(list []*pb.Widening) (changed []*workpb.Column) {
 	return changed
 }
 
-// reorder exchanges day and month in all columns whose order was guessed, and returns them.
+// reorder swaps day and month in all columns whose order was guessed, and returns those columns.
 func (p *planner) reorder() (changed []*workpb.Column) {
 	for _, c := range p.plan.GetColumns() {
 		if c.GetOrderGuessed() {
@@ -87,9 +88,9 @@ func (p *planner) reorder() (changed []*workpb.Column) {
 	return changed
 }
 
-// rescan widens columns until they hold the values in the first rescanBytes of the input. The
-// restart came from one batch, and others may need more. A changed column is read again, because
-// a DOUBLE doesn't hold every BIGINT.
+// rescan widens columns until they can hold the values in the first rescanBytes of the input. One batch has caused
+// the restart, but other batches may need even wider types. A changed column is read again, because a DOUBLE can't
+// hold every BIGINT.
 func (p *planner) rescan(ctx context.Context, columns []*workpb.Column) {
 	var splits []*workpb.Split
 	for _, f := range p.plan.GetFragments() {

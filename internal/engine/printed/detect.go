@@ -17,19 +17,21 @@ import (
 // sampleBytes is how much of a run's output decides its format.
 const sampleBytes = 64 << 10
 
-// maxHeaderBytes limits the different headers that are remembered.
+// maxHeaderBytes limits the total size of the distinct headers that are remembered.
 const maxHeaderBytes = 16 << 20
 
 // layout is how one run's output is written.
 type layout struct {
 	reader.Dialect
-	// first is the first record of CSV. Header is the same, if the run looks like a table with that header.
+	// first is the first CSV record. header equals first if the output looks like a table with that header, and is
+	// empty otherwise.
 	first, header string
-	// hasRows means that records follow the header, and proven that they show it to be one.
+	// hasRows means that more records follow the first one. proven means that these records prove the first one to
+	// be a header.
 	hasRows, proven bool
 }
 
-// layoutOf detects the layout of a run by itself.
+// layoutOf detects the layout of one run's output, without considering other runs.
 func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
 	from := step.GetFrom()
 	guesses := from == pb.Format_FORMAT_UNSPECIFIED
@@ -50,7 +52,9 @@ func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
 	switch hasNumbers := slices.ContainsFunc(rows, hasNumber); {
 	case hasNumber(names), guesses && !isEven, guesses && !areNames(names):
 		return l
-	case !guesses: // text that may stay as it is needs more evidence
+	// The job asked for CSV, so any further row proves the header. If the output may stay text, a row with a
+	// number is required.
+	case !guesses:
 		l.proven = hasNumbers || l.hasRows && !step.GetKeepsText()
 	case len(names) > 1 && hasNumbers:
 		l.proven = true
@@ -63,7 +67,7 @@ func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
 
 var (
 	objectStart = regexp.MustCompile(`^\s*(\[\s*)?\{\s*["}]|^\s*\[\s*\]`)
-	// Compiling these two would add 3 ms to the start of every command.
+	// These two patterns are compiled lazily, because compiling them would add 3 ms to the start of every command.
 	columnName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^ *[\pL_%#][\pL\pN_ .%#@/()\[\]-]{0,63}$`) })
 	oneWord    = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^[\pL_][\pL\pN_]*$`) })
 )
@@ -89,7 +93,7 @@ func isJSON(s reader.Sample) bool {
 	}
 }
 
-// delimiterOf returns the delimiter that the first line has most often.
+// delimiterOf returns the delimiter that occurs most often in the first line.
 func delimiterOf(sample []byte) string {
 	line, _, _ := bytes.Cut(bytes.TrimLeft(sample, "\r\n"), []byte("\n"))
 	return slices.MaxFunc([]string{",", "\t", ";"}, func(a, b string) int { return bytes.Count(line, []byte(a)) - bytes.Count(line, []byte(b)) })
@@ -129,7 +133,7 @@ func areNames(fields []string) bool {
 	})
 }
 
-// mayBeTable rules out prose, and lists of words.
+// mayBeTable reports whether the records could be a table, rather than prose or a list of words.
 func mayBeTable(names []string, rows [][]string) bool {
 	if len(names) == 1 {
 		return oneWord().MatchString(names[0]) && !slices.ContainsFunc(rows, func(row []string) bool { return !hasNumber(row) })
@@ -137,13 +141,13 @@ func mayBeTable(names []string, rows [][]string) bool {
 	return !slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, " ") })
 }
 
-// headers decides which first lines are headers. A line that its own run leaves in doubt is one if another
-// run proves it, or if all runs begin with it.
+// headers decides which first lines are headers. If a run's own output is inconclusive, its first line counts as a
+// header if another run proves that line to be a header, or if all runs begin with it.
 type headers struct {
 	proven      map[string]bool
 	provenBytes int
 
-	runs    int    // that printed no JSON
+	runs    int    // the number of runs that didn't print JSON
 	common  string // the first line of all those runs; empty if they differ
 	hasRows bool
 }
@@ -163,7 +167,7 @@ func (h *headers) add(l layout) {
 	h.hasRows = h.hasRows || l.hasRows
 }
 
-// settle decides whether a run has a header. Without one, it is CSV only if the job says so.
+// settle decides whether a run has a header. A run without a header counts as CSV only if the job says so.
 func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
 	d, isCSV := l.Dialect, step.GetFrom() == pb.Format_FORMAT_CSV
 	needsTable := isCSV && !step.GetKeepsText()
@@ -180,7 +184,8 @@ func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
 	return d
 }
 
-// inDoubt returns the header that only the agreement of the runs supports, if it has several names.
+// inDoubt returns the line that counts as a header only because all runs begin with it, provided that it has
+// several names. Otherwise it returns "".
 func (h *headers) inDoubt() string {
 	if !h.hasRows || h.proven[h.common] || oneWord().MatchString(h.common) {
 		return ""

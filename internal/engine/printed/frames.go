@@ -1,4 +1,4 @@
-// Package printed makes one table of the outputs of a program's runs. It decides whether an output is JSON,
+// Package printed combines the outputs of a program's runs into one table. It decides whether an output is JSON,
 // CSV or lines, and which columns and types the table has. The plan decides whether a table is needed.
 package printed
 
@@ -11,10 +11,10 @@ import (
 	"strconv"
 )
 
-// A frame is a length in digits, one of these kinds, and that many bytes. Frames add no line, so a stage
-// still counts the lines that its program has printed.
+// A frame consists of a length in digits, one of the following kind bytes, and that many bytes of content. Framing
+// adds no newlines, so a stage's line count still equals the number of lines that its program printed.
 const (
-	runFrame  = 'R' // begins a run; it has the quoted names and values of the tags
+	runFrame  = 'R' // begins a run; holds the quoted names and values of its tags
 	textFrame = 'T'
 )
 
@@ -81,7 +81,7 @@ type frames struct {
 	ctx  context.Context
 	from *bufio.Reader
 	kind byte
-	left int // bytes of the current frame
+	left int // unread bytes of the current frame
 }
 
 // nextRun skips the rest of the current run, and returns the tags of the next one, or io.EOF.

@@ -29,8 +29,8 @@ func (r *result) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// united unites outputs that "|" separates, and appends the reasons of bad records and the error. With a tag, the runs
-// are numbered.
+// united runs Unite over outputs that are separated by "|". It returns the result, followed by the reasons for bad
+// records and any error. If tag is set, the runs are numbered.
 func united(t *testing.T, step *workpb.Printed, tag, outputs string, runsInPart int) string {
 	in, number := processor.Input{MaxRecordBytes: 1 << 20}, 0
 	for runs := range slices.Chunk(strings.Split(outputs, "|"), runsInPart) {
@@ -112,7 +112,8 @@ func TestColumnsAreLimited(t *testing.T) {
 	}
 }
 
-// The types come from all values, so the reader of JSON refuses none. Its reasons name no run.
+// The types are inferred from all values, so the JSON reader must refuse no value. Its errors can be recognized
+// because they name no run.
 func FuzzUnite(f *testing.F) {
 	for _, seed := range []string{"a,b\n1,2\n|a,b\n 1.5,2026-01-02", `{"a":[1,{"b":null}]}|[{"a":"x"}]`, `6R"a""b"2Tx`, "a,b\n1, \nnan,1e3"} {
 		f.Add(seed)

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// maxColumns limits the different names in all outputs.
+// maxColumns limits the number of distinct column names across all outputs.
 const maxColumns = 10_000
 
 // cell is one value of a row, as the program wrote it.
@@ -36,9 +36,9 @@ type column struct {
 	columnKey
 	index  int
 	values reader.Union
-	title  string // its name in the table, which no other column has
+	title  string // the column's unique name in the table
 
-	isNumeric bool  // JSON gets its fields of CSV as numbers
+	isNumeric bool  // the column's CSV fields are written to JSON as numbers
 	lastRow   int64 // the value of table.parsed when a row last had the column
 }
 
@@ -61,7 +61,7 @@ func (t *table) columnOf(key columnKey) *column {
 	return c
 }
 
-// newTitle numbers a name that is taken, as in a file's header.
+// newTitle returns a unique column name. It numbers a duplicate name, as is done for a file's header.
 func (t *table) newTitle(name string) string {
 	title, key := name, sqlname.Fold(name)
 	for ; t.titles[sqlname.Fold(title)] > 0; t.titles[key]++ {
@@ -75,8 +75,8 @@ func (t *table) newTitle(name string) string {
 type rows struct {
 	*table
 	dialect reader.Dialect
-	tags    int       // the first cells of row
-	fields  []*column // of CSV; nil before its first record
+	tags    int       // the number of leading cells in row that are tags
+	fields  []*column // the column of each CSV field; nil before the first record
 	row     []cell
 }
 

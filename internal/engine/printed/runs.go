@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// heldBytes is how much of a pipe stays in memory. A longer one goes to a temporary file.
+	// heldBytes is how much of a pipe's content is held in memory. Longer content goes to a temporary file.
 	heldBytes = 1 << 20
-	// shownBytes is how much of a header or of a run's tags a message has.
+	// shownBytes limits how much of a header, or of a run's tags, is shown in a message.
 	shownBytes = 100
 )
 

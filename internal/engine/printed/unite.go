@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// table is the state of uniting one batch.
+// table holds the state for combining one batch's outputs into a table.
 type table struct {
 	step    *workpb.Printed
 	attempt *processor.Attempt
@@ -35,8 +35,8 @@ type table struct {
 	parsed  int64          // records so far
 }
 
-// Unite makes the step that converts framed outputs to one table. The step reads them for their headers, then
-// for their columns, and then for their rows, so every value fits its column.
+// Unite returns the step that converts framed outputs to one table. The step reads the outputs three times: for
+// their headers, for their columns, and for their rows. That way, every value fits its column's type.
 func Unite(step *workpb.Printed) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		t := &table{
@@ -98,7 +98,7 @@ func (t *table) note(n *pb.Note) {
 	}
 }
 
-// noteText names the first run that prints plain text, if others print tables.
+// noteText emits a note about the first run that prints plain text while other runs print tables.
 func (t *table) noteText(r run) {
 	if t.hasTables() && !t.notedText && t.dialectOf(r).Format == reader.Lines {
 		start, _ := r.text.Peek(shownBytes)
@@ -107,7 +107,7 @@ func (t *table) noteText(r run) {
 	}
 }
 
-// noteTypes names the first column whose type is in doubt.
+// noteTypes emits a note about the first column whose type is uncertain.
 func (t *table) noteTypes() {
 	for _, c := range t.columns {
 		if has := c.values.Doubt().Has; has != "" {
@@ -122,7 +122,7 @@ func (t *table) hasTables() bool { return t.hasJSON || len(t.headers.proven) > 0
 func (t *table) dialectOf(r run) reader.Dialect {
 	d := t.headers.settle(t.step, r.layout)
 	if r.isBlank && t.hasTables() {
-		d.Format = reader.JSON // in which blank lines are no records
+		d.Format = reader.JSON // so that blank lines don't count as records
 	}
 	d.MaxRecord = t.in.MaxRecordBytes
 	return d
@@ -130,7 +130,8 @@ func (t *table) dialectOf(r run) reader.Dialect {
 
 func (t *table) delimiter() string { return string(rune(cmp.Or(t.step.GetDelimiter(), ','))) }
 
-// keepsText reports whether the outputs may stay text, and either are no tables or have the wanted format.
+// keepsText reports whether the outputs can be copied as text. The step must allow that, and the outputs must
+// either not be tables or already have the wanted format.
 func (t *table) keepsText(ctx context.Context) (bool, error) {
 	toCSV := t.step.GetTo() == pb.Format_FORMAT_CSV
 	if !t.step.GetKeepsText() || toCSV && t.hasJSON {
@@ -147,7 +148,7 @@ func (t *table) keepsText(ctx context.Context) (bool, error) {
 	return hasText || fits, err
 }
 
-// copyText joins the outputs unchanged. A header that they all have is written once.
+// copyText concatenates the outputs unchanged, except that a common header is written only once.
 func (t *table) copyText(ctx context.Context, out io.Writer) error {
 	joined, hasHeader := &protocol.Joiner{To: out}, false
 	return t.eachRun(ctx, func(r run) error {
@@ -220,13 +221,13 @@ func (t *table) writeCSV(ctx context.Context, out io.Writer) error {
 	}
 	return t.writeRows(ctx, out, func(to []byte, row []cell) []byte {
 		if fillFields(fields, row); slices.Equal(fields, []string{""}) {
-			return append(to, "\"\"\n"...) // an empty line is no record
+			return append(to, "\"\"\n"...) // an empty line would not count as a record
 		}
 		return d.AppendRecord(to, fields)
 	})
 }
 
-// writeRecords lets the reader of JSON convert the rows.
+// writeRecords writes the rows as Arrow records, using the JSON reader to convert them.
 func (t *table) writeRecords(ctx context.Context, out processor.Output) error {
 	a, columns := t.attempt, t.typedColumns()
 	from, to := io.Pipe()
@@ -236,13 +237,15 @@ func (t *table) writeRecords(ctx context.Context, out processor.Output) error {
 	lines := processor.Part{Offset: -1, Open: func(context.Context) (io.ReadCloser, error) { return from, nil }}
 	request := format.Request{Columns: columns, TimeZone: a.TimeZone, Threads: a.Threads, Note: a.Note}
 	request.Skip = func(bad *processor.BadRecord) error {
-		bad.Reason = "in " + run{}.describe() + ": " + bad.Cause.Error() // without the hints, which name the source's flags
+		// Rebuild the reason without the reader's hints, which name flags that apply only to the source.
+		bad.Reason = "in " + run{}.describe() + ": " + bad.Cause.Error()
 		return a.Skip(bad)
 	}
 	return request.Copy(ctx, processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32, Parts: []processor.Part{lines}}, out)
 }
 
-// typedColumns returns the columns of the records. A table needs one, so without any it has the column line.
+// typedColumns returns the columns of the records. A table needs at least one column, so if there are none, it
+// returns the column `line`.
 func (t *table) typedColumns() (columns []*workpb.Column) {
 	for _, c := range t.columns {
 		typ := c.values.Type()

@@ -12,18 +12,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Calls has the rules for calling the user's code in one batch, and notes how the calls went. It is
-// safe for concurrent use. Nil has no retries and no limits.
+// Calls holds the rules for calling the user's code in one batch, and records how the calls went. It is
+// safe for concurrent use. A nil Calls has no retries and no limits.
 //
 // A step makes one call at a time, in the order of its input:
 //
 //  1. It calls Begin when it has the first record. It reports the start of a process with Loaded.
-//  2. When Left is over, it calls HandBack for the next record. If that succeeds, it finishes its output,
-//     and returns nil.
-//  3. It reports a call that Failed, drops its output, and repeats it up to Retries times. Before each
-//     retry it tries to Postpone it, or else makes a Pause. Then it calls Retried and, if no call succeeded, GiveUp.
+//  2. When the time from Left has run out, it calls HandBack for the next record. If that succeeds, it finishes
+//     its output and returns nil.
+//  3. When a call fails, it calls Failed, drops the call's output, and retries up to Retries times. Before each
+//     retry it tries Postpone, and otherwise waits for the time from Pause. After the retries it calls Retried
+//     and, if no call succeeded, GiveUp.
 //  4. It adds the calls of a failed or slow record to an Item.
-//  5. If a call still runs when the batch is late, it calls Release for the records behind it.
+//  5. If a call is still running when the batch is late, it calls Release for the records after the current one.
 //
 // A step counts a record with Attempt.Read, or skips it, only when the records before it are finished.
 type Calls struct {
@@ -35,9 +36,9 @@ type Calls struct {
 type CallRules struct {
 	// Retries is how often a failed call is repeated.
 	Retries int
-	// FirstRetry is the number of the retry with which a batch of one record begins; otherwise 0.
+	// FirstRetry is the retry number at which a single-record batch resumes. It is 0 for other batches.
 	FirstRetry int
-	// MayPostpone means that a batch that may stop can leave a retry to a later batch.
+	// MayPostpone means that a retry can be left to a later batch, provided that MayStop is set too.
 	MayPostpone bool
 	// PostponesLast means that the last retry is postponed even if its pause is short.
 	PostponesLast bool
@@ -45,21 +46,21 @@ type CallRules struct {
 	Timeout time.Duration
 	// MayStop means that the batch can end before any record of the step.
 	MayStop bool
-	// Locate reports whether a record has a position of its own, which a stop needs. After one that has
-	// none, the batch runs to its end. Nil accepts every record.
+	// Locate reports whether a record has its own position, which the batch needs in order to stop there. Once a
+	// record has no position, the batch runs to its end. If Locate is nil, every record has a position.
 	Locate func(Mark) bool
-	// For is the time after which a batch that may stop starts no further call; 0 for no limit.
+	// For is how long a batch with MayStop may start new calls. 0 means no limit.
 	For time.Duration
 	// Release gives up the positions after a record, and reports whether it could. It may be nil.
 	Release func(last Mark) bool
-	// Futile counts the stage's records in a row whose calls all failed in an instant. It may be nil.
+	// Futile counts the stage's consecutive records whose calls all failed instantly. It may be nil.
 	Futile *atomic.Int64
 	// Endless means that the batch is a slice of a stream.
 	Endless bool
 	// Probes means that failures are expected, as in an outage, and need not be logged.
 	Probes bool
-	// BeforeSkip is called before a failed record is skipped. Its error ends the batch instead, and may be
-	// ErrStopped. It may be nil.
+	// BeforeSkip is called before a failed record is skipped. If it returns an error, such as ErrStopped, the
+	// batch ends instead. It may be nil.
 	BeforeSkip func(Mark, *Failure) error
 }
 
@@ -76,14 +77,14 @@ type callNotes struct {
 
 	items     []*pb.Item // see Items
 	current   *Item      // nil if no step follows a record
-	slowSince time.Time  // the start of the call of SlowRecord
+	slowSince time.Time  // when the call described by SlowRecord started
 }
 
 // CallReport says how the calls of a batch went so far.
 type CallReport struct {
-	// Began is when the first record was at hand; zero if there was none.
+	// Began is when the first record became available, or zero if there was none.
 	Began time.Time
-	// Loading is the time that processes took to start, and LoadingFirst its part before Began.
+	// Loading is the time that processes took to start. LoadingFirst is the part of that time before Began.
 	Loading, LoadingFirst time.Duration
 	// Repeated is the number of records with more than one call.
 	Repeated int64
@@ -96,10 +97,10 @@ type CallReport struct {
 	SlowRecord string
 	// Stop is the first record that is not finished; nil unless the batch ended early.
 	Stop *Mark
-	// Failure and StopItem are set if that record has failed.
+	// Failure and StopItem are set if the record at Stop has failed.
 	Failure  *Failure
 	StopItem *pb.Item
-	// Postponed is set if that record has a retry left.
+	// Postponed is set if the record at Stop has a retry left.
 	Postponed *workpb.PostponedRetry
 }
 
@@ -115,8 +116,8 @@ type Mark struct {
 // NewCalls returns the Calls for one attempt.
 func NewCalls(rules CallRules) *Calls { return &Calls{rules, &callNotes{created: time.Now()}} }
 
-// Later returns the Calls for the steps after the first one that makes calls. Their records are not
-// those of the stage's input, so they can't end the batch early.
+// Later returns the Calls for the steps that follow the first step that calls user code. These steps don't read
+// the stage's input records, so they can't end the batch early.
 func (c *Calls) Later() *Calls {
 	if c == nil || !c.rules.MayStop {
 		return c
@@ -149,13 +150,13 @@ func (c *Calls) locked(f func()) {
 	}
 }
 
-// Report returns the notes so far.
+// Report returns what has been recorded so far.
 func (c *Calls) Report() (r CallReport) {
 	c.locked(func() { r = c.report })
 	return r
 }
 
-// Begin notes that the first record is at hand. Only its first call counts.
+// Begin records that the first record is available. Later calls of Begin have no effect.
 func (c *Calls) Begin() {
 	c.locked(func() {
 		if c.report.Began.IsZero() {
@@ -185,8 +186,8 @@ func (c *Calls) Overdue() bool {
 	return limited && left <= 0 || c.Released(math.MaxInt64)
 }
 
-// HandBack ends an overdue batch before a record that has had no call. It returns false if the batch
-// can't end there, and the step then continues.
+// HandBack ends an overdue batch before the record `next`, which must not have been started. It returns false if
+// the batch can't end there, and the step must then continue.
 func (c *Calls) HandBack(next Mark) bool { return c.Released(next.Index) || c.stop(next, nil) }
 
 func (c *Calls) mayStop() bool { return c.Rules().MayStop && !c.refused.Load() }
@@ -204,10 +205,11 @@ func (c *Calls) stop(at Mark, failure *Failure) bool {
 	return true
 }
 
-// Repeated counts records that had more than one call. Unlike Retried, it leaves the pauses alone.
+// Repeated counts records that had more than one call. Unlike Retried, it doesn't affect the length of later
+// pauses.
 func (c *Calls) Repeated(records int64) { c.locked(func() { c.report.Repeated += records }) }
 
-// SlowCall is the duration from which a running call is reported with Slow.
+// SlowCall is how long a call must run before it is reported with Slow.
 const SlowCall = time.Second
 
 // Slow describes the record of a call that has run for SlowCall. An empty text ends the report.
@@ -219,7 +221,7 @@ func (c *Calls) Slow(record string) {
 	})
 }
 
-// Failed notes a failed call, unless the job repeats no calls.
+// Failed records a failed call. It does nothing if the job doesn't retry calls.
 func (c *Calls) Failed(took time.Duration, message string) {
 	if c.Rules().Retries > 0 {
 		c.locked(func() { c.report.RetryTime, c.report.RetriedError = c.report.RetryTime+took, message })
@@ -229,8 +231,8 @@ func (c *Calls) Failed(took time.Duration, message string) {
 // The pause before a retry starts at firstPause, and grows fourfold up to longestPause.
 const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
 
-// pause draws the time to wait before a retry, counted from 1. Each record in a row whose calls all
-// failed in an instant halves the pauses, because thousands of bad records would otherwise take hours.
+// pause returns a randomized wait before the given retry, counted from 1. The wait is halved for each consecutive
+// record whose calls all failed instantly, because thousands of bad records would otherwise take hours.
 func (c *Calls) pause(retry int) time.Duration {
 	pause := min(firstPause<<(2*min(retry-1, 10)), longestPause)
 	if futile := c.Rules().Futile; futile != nil {
@@ -249,10 +251,10 @@ func (c *Calls) Pause(retry int) time.Duration {
 	return pause
 }
 
-// instant is the time within which a call fails without having asked a service.
+// instant is the threshold for an instant failure. A call that fails this quickly can't have contacted a service.
 const instant = 10 * time.Millisecond
 
-// Retried counts records that had more than one call, and says whether the last one succeeded.
+// Retried counts records that had more than one call. The succeeded argument says whether the last call succeeded.
 func (c *Calls) Retried(records int64, succeeded bool) {
 	var lastCall time.Duration
 	c.locked(func() { c.report.Repeated, lastCall = c.report.Repeated+records, time.Since(c.retryAt) })
@@ -269,9 +271,9 @@ func (c *Calls) Retried(records int64, succeeded bool) {
 // record, finishes the output of the earlier ones, and returns nil.
 var ErrStopped = errors.New("the batch ends early")
 
-// GiveUp handles a record whose calls have all failed. It returns nil if the record was skipped, and
-// the step counts it and continues. Otherwise it returns ErrStopped, or the error for Run to return.
-// The failure names the record in Detail.BadRecords.
+// GiveUp handles a record whose calls have all failed. It returns nil if the record was skipped, in which case the
+// step counts the record and continues. Otherwise it returns ErrStopped, or an error that Run must return. The
+// failure names the record in Detail.BadRecords.
 func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 	switch c := a.Calls; {
 	case c == nil:
@@ -286,6 +288,7 @@ func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 		}
 		return a.Skip(bad)
 	}
-	failure.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL // a retry of the batch would repeat the good calls
+	// Don't retry the batch, because that would repeat the successful calls.
+	failure.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 	return failure
 }

@@ -11,21 +11,21 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// NotableCall is the duration from which a function's successful call gets an Item. Describing the
-// record of a faster call could slow the job.
+// NotableCall is how long a function's successful call must take to get an Item. Describing the records of faster
+// calls could slow the job down.
 const NotableCall = 100 * time.Millisecond
 
-// Item follows the calls of one record, for the job's table of items. Nil ignores all calls.
+// Item tracks the calls for one record, for the job's table of items. A nil Item ignores all calls.
 type Item struct {
 	calls    *Calls
 	record   *pb.BadRecord
 	attempts uint32
 	took     time.Duration
-	reason   string    // of the latest failed call
+	reason   string    // why the latest failed call failed
 	since    time.Time // the end of the latest call, or else the item's start
 }
 
-// Item begins to follow a record. The record counts as running until Succeeded or GaveUp.
+// Item starts tracking a record. The record counts as running until Succeeded or GaveUp is called.
 func (c *Calls) Item(record *pb.BadRecord) (it *Item) {
 	c.locked(func() {
 		it = &Item{calls: c, record: record, since: time.Now()}
@@ -56,7 +56,8 @@ func (it *Item) Succeeded() {
 	})
 }
 
-// GaveUp ends a failed item. It takes and returns the result of Attempt.GiveUp or Attempt.Skip.
+// GaveUp ends a failed item. The err argument is the result of Attempt.GiveUp or Attempt.Skip, and is returned
+// unchanged.
 func (it *Item) GaveUp(reason string, err error) error {
 	it.locked(func() {
 		it.reason = reason
@@ -102,7 +103,7 @@ func (c *Calls) Items() (items []*pb.Item) {
 	return items
 }
 
-// Running returns the item whose call runs or waits for its retry, or nil if that is unknown.
+// Running returns the item whose call is running or is waiting for a retry. It returns nil if that is unknown.
 func (c *Calls) Running() (running *pb.Item) {
 	c.locked(func() {
 		it := Item{record: &pb.BadRecord{Record: c.report.SlowRecord}, since: c.slowSince}
@@ -111,7 +112,8 @@ func (c *Calls) Running() (running *pb.Item) {
 		} else if c.report.SlowRecord == "" {
 			return
 		}
-		if age := min(time.Since(it.since), time.Since(c.retryAt)); age >= 0 { // otherwise the step pauses
+		// A negative age means that the step is pausing before a retry.
+		if age := min(time.Since(it.since), time.Since(c.retryAt)); age >= 0 {
 			it.attempts, it.took = it.attempts+1, it.took+age
 		}
 		running = it.message(pb.ItemState_ITEM_STATE_RUNNING)

@@ -8,9 +8,10 @@ import (
 
 // LakeFile says how the rows of a Parquet file become rows of its Delta or Iceberg table.
 type LakeFile struct {
-	// Mapping is the same pointer for files that are written alike.
+	// Mapping is shared among files that are written the same way, so the pointers can be compared.
 	Mapping *Mapping
-	// Values has the columns whose value comes from the table's log, by name: text for a cast, or nil for NULL.
+	// Values holds the columns whose value comes from the table's log, by name. A value is a text that must be
+	// cast to the column's type, or nil for NULL.
 	Values map[string]*string
 	// Deleted has the numbers of the deleted rows. It is never nil, and must not be changed.
 	Deleted *roaring64.Bitmap
@@ -20,11 +21,13 @@ type LakeFile struct {
 type Mapping struct {
 	// Columns has one match for each column of the table.
 	Columns []Match
-	// NeedsOwnReader means that DuckDB would rename one of the file's fields, or lose a virtual column to one.
+	// NeedsOwnReader means that DuckDB's reader would rename one of the file's fields, or that such a field would
+	// hide a virtual column.
 	NeedsOwnReader bool
 }
 
-// Column returns the match of a table's column. For any other name, the match is missing.
+// Column returns the match for the table column with the given name. For an unknown name, the result's IsMissing
+// is true.
 func (m *Mapping) Column(name string) Match {
 	for _, c := range m.Columns {
 		if sqlname.Equal(c.Name, name) {
@@ -36,11 +39,12 @@ func (m *Mapping) Column(name string) Match {
 
 // Match pairs a field of a table with a field of a file. Types are DuckDB's.
 type Match struct {
-	// Name and Type are the table's.
+	// Name and Type describe the field in the table.
 	Name, Type string
-	// Index is the place of the file's field in its parent; -1 if it is missing, or if the log has the value.
+	// Index is the position of the file's field in its parent. It is -1 if the file lacks the field, or if the
+	// value comes from the table's log.
 	Index int
-	// StoredName and StoredType are the file's.
+	// StoredName and StoredType describe the field in the file.
 	StoredName, StoredType string
 	// Kind is STRUCT, LIST or MAP if the field has Children.
 	Kind     string

@@ -42,13 +42,13 @@ func (f StepFunc) Run(ctx context.Context, a *Attempt, in Input, out Output) err
 // Close has nothing to free.
 func (StepFunc) Close() error { return nil }
 
-// Records is a stream of Arrow record batches. They have one schema, unless they are a Python function's
-// undeclared tables. A batch is valid until the next one is
-// requested, unless the reader retains it. The stream ends after its first error.
+// Records is a stream of Arrow record batches. All batches have the same schema, except for tables from a Python
+// function that declares no columns. A batch is valid until the next one is requested, unless the reader retains
+// it. The stream ends after its first error.
 type Records = iter.Seq2[arrow.RecordBatch, error]
 
-// Placed is a record batch that can locate its rows in their file. The offset is -1 if it is unknown. A call
-// costs as much as reading the rows before.
+// Placed is a record batch that can locate its rows in their file. The offset is -1 if it is unknown. Locating a
+// row costs as much as reading all rows before it.
 type Placed interface {
 	Place(row int) (file string, offset int64)
 }
@@ -66,23 +66,26 @@ type Input struct {
 	Files bool
 	// Documents means that each part is a whole JSON file in any layout that DuckDB reads.
 	Documents bool
-	// RecordStart matches the first line of each record of LINES; empty if each line is one.
+	// RecordStart matches the first line of each record in the format LINES. If it is empty, each line is a
+	// record.
 	RecordStart string
 	// Mixed means that the Parquet files have different schemas. Each file is cast to Columns, with NULL for
 	// its missing columns.
 	Mixed bool
-	// Ignores reports whether a record of text that can't be read is left out without a report. It is nil
-	// unless the source has ignore_errors. Unknown JSON fields are then no errors.
+	// Ignores reports whether an unreadable text record is dropped silently. It is nil unless the source has
+	// ignore_errors. If it is set, unknown JSON fields are not errors.
 	Ignores func(*BadRecord) bool
-	// Follows means that the parts are a stream's. Unknown fields then get a note, and make no record bad.
+	// Follows means that the parts come from a stream. An unknown field then produces a note instead of a bad
+	// record.
 	Follows bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
 	// Folder contains the files of Part.Path; empty if they are in the data roots.
 	Folder string
-	// MadeOf is the Given of the one file from which earlier steps have made this input; empty if there is none.
+	// MadeOf is the Part.Given of the single file from which earlier steps produced this input. It is empty if
+	// there is no such file.
 	MadeOf string
-	// DirFolder is the folder from which the placeholder {dir} starts.
+	// DirFolder is the folder to which the placeholder {dir} is relative.
 	DirFolder string
 	// Parts of the batch.
 	Parts []Part
@@ -103,7 +106,8 @@ type Value struct {
 	Fault string
 }
 
-// Message is the same type as reader.Message, which explains it. Neither package may import the other.
+// Message is identical to reader.Message, which has the documentation. It is declared twice because neither
+// package may import the other.
 type Message = struct {
 	Bytes    int
 	Position int64
@@ -111,20 +115,20 @@ type Message = struct {
 	Fault    string
 }
 
-// Fetched is consecutive messages of a partition.
+// Fetched holds consecutive messages from one partition.
 type Fetched struct {
 	Text     []byte
 	Messages []Message
 }
 
-// Part is a sequence of records: a split of a file, an output of an earlier stage, or the output of the
-// previous step. Only the last of these can't be read again.
+// Part is a sequence of records: a split of a file, an output of an earlier stage, or the output of the previous
+// step. The output of the previous step can be read only once. The other kinds can be read repeatedly.
 type Part struct {
 	// Name is the file's path, for messages; empty if there is no file.
 	Name string
 	// Given is the path as the user wrote it, for the column `filename`.
 	Given string
-	// Folders is the part of Given whose folder names give columns; empty if none do.
+	// Folders is the part of Given whose folder names become columns. It is empty if no folder name does.
 	Folders string
 	// Offset is the position of the part's first record in the file, in its fragment's unit.
 	Offset int64
@@ -137,19 +141,20 @@ type Part struct {
 
 	// File opens the part's whole file in the data roots; nil if there is no file.
 	File func() (*os.File, error)
-	// Path returns a local path of the file, and fetches the file if necessary; nil if that is Name.
+	// Path returns a local path for the file, fetching the file if necessary. It is nil if Name is already a local
+	// path.
 	Path func() (string, error)
 	// Download copies an object to a new local file; nil unless the part is in a bucket, on a web server or in an archive.
 	Download func(ctx context.Context, path string) error
-	// Borrow returns a program's path for a copy of the file; nil except on a host of `run --ssh`. The caller
-	// calls release, also after an error.
+	// Borrow returns the path of a copy of the file, for a program to read. It is nil except on a host of `run
+	// --ssh`. The caller must call release, even after an error.
 	Borrow func(ctx context.Context) (path string, release func(), err error)
 	// Check returns INPUT_GONE if the file has changed since planning. Call it after reading by path.
 	Check func() error
 
-	// Open streams the part's text; nil if it isn't text. The text is decompressed, and has no CSV header or
-	// byte order mark. It has whole records, of which only the last may lack its newline. A Read into a large
-	// buffer is one read from the file.
+	// Open streams the part's text, and is nil if the part isn't text. The text is decompressed, and has no CSV
+	// header or byte order mark. It consists of whole records, and only the last record may lack its newline. A
+	// Read into a large buffer makes a single read from the file.
 	Open func(ctx context.Context) (io.ReadCloser, error)
 	// All is like Open, but includes the byte order mark, preamble and header; nil unless Whole.
 	All func(ctx context.Context) (io.ReadCloser, error)
@@ -157,12 +162,12 @@ type Part struct {
 	Plain bool
 	// Compressed means that Open decompresses the file.
 	Compressed bool
-	// Fields are the names in the header of this part's CSV file; nil if they are the input's Columns.
+	// Fields are the names in the header of this part's CSV file. It is nil if they match the input's Columns.
 	Fields []string
 	// Messages delimit the records of the text, if it comes from a topic.
 	Messages []Message
-	// Fetch streams the text of Open with the bounds of its messages; nil unless the part is still in its topic.
-	// Envelope names the columns that Message.Envelope must have.
+	// Fetch streams the same text as Open, together with its message boundaries. It is nil unless the part is read
+	// directly from a topic. The envelope argument names the columns that Message.Envelope must have.
 	Fetch func(ctx context.Context, envelope []string) iter.Seq2[Fetched, error]
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
@@ -170,7 +175,7 @@ type Part struct {
 	Unread func(ctx context.Context) Records
 	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file, or of a file that is one record.
 	FromRow, ToRow int64
-	// Slice returns the part with other rows of the same Parquet file.
+	// Slice returns a part for a different range of rows in the same Parquet file.
 	Slice func(fromRow, toRow int64) Part
 	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns; none if it can't be read.
 	Floats func() []string
@@ -195,7 +200,7 @@ type Object struct {
 type Read struct {
 	// Table is the name under which queries see the records; empty for the input of the first step.
 	Table string
-	// Bytes and Records are the totals of the outputs that the lease lists, before any partition is selected.
+	// Bytes and Records are the totals over all outputs that the lease lists, before any partition is selected.
 	Bytes, Records int64
 	// Broadcast identifies the records if every batch of the stage reads the same ones; otherwise it is empty.
 	Broadcast string
@@ -203,13 +208,13 @@ type Read struct {
 	Parts []Part
 }
 
-// Table is a small table beside the input of a program or a function.
+// Table is a small side table that a program or a function reads in addition to its input.
 type Table struct {
 	// Name is the table's name in the job.
 	Name string
 	// Path is a program's copy of the table's file, or a folder with copies of its files.
 	Path string
-	// Input has a function's lines or records. It can be read any number of times.
+	// Input holds the table's lines or records, for a function. It can be read any number of times.
 	Input Input
 }
 
@@ -220,7 +225,7 @@ func (t Table) Attempt() *Attempt {
 	}}
 }
 
-// None returns an empty batch with a schema.
+// None returns an empty batch with the given schema.
 func None(schema *arrow.Schema) arrow.RecordBatch {
 	builder := array.NewRecordBuilder(memory.DefaultAllocator, schema)
 	defer builder.Release()
@@ -263,11 +268,11 @@ type Attempt struct {
 	// TempDir returns the attempt's temporary folder, and creates it on the first call.
 	TempDir func() (string, error)
 
-	// Programs returns the working directory with the programs' uploads. If it is nil or returns "", programs
-	// run in the worker's directory.
+	// Programs returns the working directory, which holds the files uploaded for the programs. If Programs is nil
+	// or returns "", programs run in the worker's directory.
 	Programs func() (folder string, err error)
 
-	// Tables are the small tables beside the input of a program or a function.
+	// Tables are the small side tables of a program or a function.
 	Tables []Table
 	// TableFolder has the files of a program's Tables.
 	TableFolder string
@@ -276,16 +281,18 @@ type Attempt struct {
 	Read func(records, bytes int64)
 	// Status sets a short description of the step's current activity.
 	Status func(text string)
-	// Show sets the news of the program with a process ID, and nil removes them. Show may be nil.
+	// Show sets the progress display's entry for the program with the given process ID. Passing nil removes the
+	// entry. Show may be nil.
 	Show func(pid int, news *pb.RunningProgram)
-	// Shutdown must be checked before a failure of a program or a Python function counts.
+	// Shutdown must be checked before a failure is blamed on a program or a Python function.
 	Shutdown Shutdown
-	// Track sets a function that returns the finished share of the step's work, or 0 if that is unknown.
-	// After Track(nil), the function is not called any more. Track may be nil.
+	// Track registers a function that returns the fraction of the step's work that is done, or 0 if that is
+	// unknown. After Track(nil), the function is no longer called. Track may be nil.
 	Track func(share func() float64)
-	// Stream reports the state of a stream, and keeps the message; may be nil.
+	// Stream reports the state of a stream. It retains its argument. It may be nil.
 	Stream func(*pb.StreamStatus)
-	// LogNote adds a stream's note to the job's log. Unlike Log, it isn't a program's output. It may be nil.
+	// LogNote adds a stream's note to the job's log. Unlike the text passed to Log, the note doesn't count as a
+	// program's output. It may be nil.
 	LogNote func(*pb.Note)
 	// Log appends whole lines to the job's log; may be nil.
 	Log func(text []byte)
@@ -295,9 +302,11 @@ type Attempt struct {
 	Note func(*pb.Note)
 	// Delivered counts the records, bytes and files that a stream has sent to its sink since the last call.
 	Delivered func(*pb.Counters)
-	// Last reports that the input of a serial stage has ended, or an iteration, so no batch or round follows.
+	// Last reports that no further batch or round follows, because the input of a serial stage has ended or an
+	// iteration has finished.
 	Last func()
-	// FinishOutput stores the output of a serial stage while its step continues, without further writes. It may be nil.
+	// FinishOutput stores the output of a serial stage while the step keeps running. The step must not write
+	// afterwards. It may be nil.
 	FinishOutput func() error
 	// Executes means that the lease runs slices for a stream's keeper.
 	Executes bool
@@ -305,7 +314,7 @@ type Attempt struct {
 	StartOnly bool
 	// Reads are the outputs of earlier stages, in the order of StagePlan.reads.
 	Reads []Read
-	// OnlyBatch means that the stage has no other batch, so that nothing is worth keeping for one.
+	// OnlyBatch means that this is the stage's only batch, so nothing is worth caching for later batches.
 	OnlyBatch bool
 	// Replan replaces the stages after this one. Only a stage that replans may call it.
 	Replan func(stages []*workpb.StagePlan)
@@ -318,24 +327,26 @@ type Attempt struct {
 	// Skip reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
 	// *Failure that lists the bad records, and Run must return that.
 	Skip func(bad *BadRecord) error
-	// Unread replaces SkipUnread in a batch that may end before the record. It may be nil.
+	// Unread overrides SkipUnread in a batch that may end before the bad record. It may be nil.
 	Unread func(bad *BadRecord) error
 
 	// Single is set if the batch is one item.
 	Single *Single
-	// Output is the output file of that item, or of a dry run's latest one; nil unless the job names them.
+	// Output is the output file of the single item, or of the latest item in a dry run. It is nil unless the job
+	// names its output files.
 	Output NamedOutput
 
 	// Calls has the rules for a step that calls the user's code.
 	Calls *Calls
 	// Permit waits until the step's rate allows one more call. It is nil if the step has no rate.
 	Permit func(ctx context.Context) error
-	// PermitStep is the source of each step's Permit, by Step.job_stage. Nil ignores rates.
+	// PermitStep implements Permit for every step. Its step argument is Step.job_stage. If it is nil, rates are
+	// ignored.
 	PermitStep func(ctx context.Context, step uint32) error
 }
 
-// SkipUnread is Skip for a record of the input that the step leaves out of its own calls of Read. It
-// counts the record as read, because a percentage of bad records refers to all records.
+// SkipUnread is like Skip, for an input record that the step doesn't count with Read. It counts the record as
+// read, because the allowed percentage of bad records refers to all records.
 func (a *Attempt) SkipUnread(bad *BadRecord) error {
 	if a.Unread != nil {
 		return a.Unread(bad)
@@ -381,19 +392,19 @@ func (f *Failure) OfTable() *Failure {
 	return f
 }
 
-// WithKind gives the failure a kind whose only value is the reason, and returns the failure.
+// WithKind sets the failure's note kind, with the reason as the note's only value, and returns the failure.
 func (f *Failure) WithKind(kind *note.Kind) *Failure {
 	f.Detail.Notes = []*pb.Note{kind.New("reason", f.Error())}
 	return f
 }
 
-// TimedOut marks a run's failure as the end of its time limit, and returns the failure.
+// TimedOut marks the failure of a run as a timeout, and returns the failure.
 func (f *Failure) TimedOut(limit time.Duration) *Failure {
 	f.Detail.Notes = []*pb.Note{note.CallTimedOut.New("timeout", limit.String())}
 	return f
 }
 
-// FailWith makes a failure of a class from its cause.
+// FailWith returns a failure with the given class and cause.
 func FailWith(class pb.OutcomeClass, cause *pb.Note) *Failure {
 	return &Failure{Class: class, Detail: &pb.Failure{Message: cause.GetText(), ExitStatus: -1, Notes: []*pb.Note{cause}}}
 }
@@ -401,7 +412,7 @@ func FailWith(class pb.OutcomeClass, cause *pb.Note) *Failure {
 // Error is the failure's message.
 func (f *Failure) Error() string { return f.Detail.GetMessage() }
 
-// Fail makes a failure of a class with a message.
+// Fail returns a failure with the given class and a formatted message.
 func Fail(class pb.OutcomeClass, format string, args ...any) *Failure {
 	return &Failure{Class: class, Detail: &pb.Failure{Message: fmt.Sprintf(format, args...), ExitStatus: -1}}
 }

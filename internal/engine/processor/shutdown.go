@@ -8,9 +8,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Shutdown tells a failure of the user's code from the loss of its worker. Slurm, or a machine that shuts down,
-// signals the worker and its programs in any order, and a program may answer with any exit status.
-// The zero value never finds a shutdown.
+// Shutdown distinguishes a failure of the user's code from the shutdown of its worker. Slurm, or a machine that
+// shuts down, signals the worker and its programs in any order, and a program may then exit with any status. The
+// zero value never detects a shutdown.
 type Shutdown struct {
 	// Begun is closed when the worker has got a signal to leave.
 	Begun <-chan struct{}
@@ -18,8 +18,9 @@ type Shutdown struct {
 	HandBack func()
 }
 
-// Check returns nil if a failure after a running time is the code's own. Otherwise the attempt is cancelled,
-// and the step must return the error. The failure may be nil, if the process lives on.
+// Check returns nil if the failure f, which occurred after running for `ran`, is the fault of the user's code. If
+// the worker is shutting down instead, Check cancels the attempt and returns an error, which the step must return.
+// The failure may be nil if the process is still alive.
 func (s Shutdown) Check(ctx context.Context, f *pb.Failure, ran time.Duration) error {
 	if s.Begun == nil {
 		return nil
@@ -43,8 +44,9 @@ func (s Shutdown) Check(ctx context.Context, f *pb.Failure, ran time.Duration) e
 	}
 }
 
-// A failure waits for the worker's own signal, and its slot is idle meanwhile. So the wait is long only if the
-// failure looks like a signal, and no other long wait was in vain within the last falseAlarmFor.
+// After a failure, Check waits to see whether the worker gets a signal too, and the slot is idle meanwhile. So the
+// wait is long only if the failure looks like a signal, and no long wait within the last falseAlarmFor was a false
+// alarm.
 const (
 	shortLag      = 250 * time.Millisecond
 	falseAlarmFor = 20 * time.Second
@@ -53,7 +55,7 @@ const (
 // falseAlarm is when a long wait last ended without a signal to this process.
 var falseAlarm atomic.Pointer[time.Time]
 
-// signalLag returns how long a failure waits.
+// signalLag returns how long to wait after a failure for a signal to the worker.
 func signalLag(f *pb.Failure, ran time.Duration) time.Duration {
 	const afterSIGHUP, afterSIGTERM = 129, 143
 	switch signal, status, last := f.GetSignal(), f.GetExitStatus(), falseAlarm.Load(); {

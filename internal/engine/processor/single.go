@@ -7,26 +7,26 @@ import (
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
-// Single is the state that the steps of a batch share if that batch is one item. A step starts only when the one
-// before has written something or has ended, so there is no lock.
+// Single is the state that the steps share when a batch consists of one item. It needs no lock, because a step
+// starts only after the previous step has written something or has ended.
 type Single struct {
 	// Item is the input file's name, or the values of the first run.
 	Item string
 	// Made is the file or folder that the latest program has left for the next one.
 	Made string
-	// Names and Values are those of the item, for the placeholders of that next program.
+	// Names and Values describe the item, for the next program's placeholders.
 	Names  placeholder.Names
 	Values placeholder.Values
 }
 
 // NamedOutput is the output file of one item.
 type NamedOutput interface {
-	// Claim names the file after the values of a run. A file that is named after an input file needs no call.
-	// The error is ErrNothingToDo if the file exists, and the job skips it.
+	// Claim names the file after the values of a run. It need not be called for a file that is named after an
+	// input file. It returns ErrNothingToDo if the file exists and the job skips existing outputs.
 	Claim(placeholder.Names, placeholder.Values) error
 	// Path returns the file's final path or URL.
 	Path() string
-	// Take copies a file or a folder, which becomes the output in place of any bytes.
+	// Take copies a file or a folder, which becomes the output instead of any bytes that the step writes.
 	Take(from fs.FS, name string) error
 }
 

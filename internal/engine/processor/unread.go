@@ -6,8 +6,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// Unread is the record of one file, with NULL in place of the content. Only a Python step may get one, and it
-// reads the file if the function or the output needs it.
+// Unread is the record for one file, with NULL in place of the file's content. Only a Python step may receive an
+// Unread. That step reads the file only if the function or the output needs the content.
 type Unread struct {
 	arrow.RecordBatch
 	// Bytes is the file's size.
@@ -17,12 +17,12 @@ type Unread struct {
 	Content func(context.Context) (arrow.Array, error)
 }
 
-// NewSlice keeps the record unread.
+// NewSlice returns a slice of the record that is also an *Unread.
 func (u *Unread) NewSlice(from, end int64) arrow.RecordBatch {
 	return KeepUnread(u, u.RecordBatch.NewSlice(from, end))
 }
 
-// KeepUnread returns records that were derived from others, as an *Unread if those were one.
+// KeepUnread returns derived, wrapped in an *Unread if original is an *Unread.
 func KeepUnread(original, derived arrow.RecordBatch) arrow.RecordBatch {
 	if u, ok := original.(*Unread); ok && derived.NumRows() > 0 {
 		return &Unread{derived, u.Bytes, u.Content}

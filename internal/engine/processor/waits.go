@@ -11,13 +11,14 @@ import (
 // This file keeps records from waiting behind a slow call, or behind the pause before a retry.
 
 const (
-	// lateAfter is how long an overdue batch waits for its running call. A quicker call ends the batch with HandBack.
+	// lateAfter is how long an overdue batch waits for its running call before it releases the remaining records.
+	// If the call returns sooner, the batch ends with HandBack.
 	lateAfter = 100 * time.Millisecond
-	// shortestPostponed is the shortest pause that is worth another batch.
+	// shortestPostponed is the shortest pause for which it pays to postpone the retry to another batch.
 	shortestPostponed = 20 * time.Millisecond
 )
 
-// seeking returns how long the batch took to find its first record. Each further batch costs as much.
+// seeking returns how long the batch took to find its first record. Each additional batch would cost the same.
 func (c *Calls) seeking() time.Duration {
 	r := c.Report()
 	return r.Began.Sub(c.created) - r.LoadingFirst
@@ -32,7 +33,8 @@ func (c *Calls) LateIn() (time.Duration, bool) {
 	return left + max(lateAfter, c.seeking()), true
 }
 
-// WhenLate calls f in another goroutine when LateIn is over. Stop prevents that, or waits until f has returned.
+// WhenLate calls f in another goroutine when the time from LateIn has passed. The returned stop function cancels
+// the call, or waits until f has returned.
 func (c *Calls) WhenLate(f func()) (stop func()) {
 	wait, ever := c.LateIn()
 	if !ever {
@@ -47,16 +49,16 @@ func (c *Calls) WhenLate(f func()) (stop func()) {
 	}
 }
 
-// Release lets other batches have the records after last, if they have positions. The step must not have
-// touched any of them, and must wait for Release before it starts the next.
+// Release gives the records after `last` to other batches, if these records have positions. The step must not have
+// touched any of them, and must wait for Release to return before it starts the next record.
 func (c *Calls) Release(last Mark) {
 	if !c.asked.Swap(true) && c.rules.Release(last) {
 		c.kept.Store(last.Index + 1)
 	}
 }
 
-// Released reports whether the record with an index belongs to another batch by now. The step then ends as
-// after ErrStopped.
+// Released reports whether the record at the given index now belongs to another batch. If so, the step must end as
+// it does after ErrStopped.
 func (c *Calls) Released(index int64) bool {
 	if c == nil || !c.rules.MayStop {
 		return false
@@ -65,8 +67,9 @@ func (c *Calls) Released(index int64) bool {
 	return kept > 0 && index >= kept
 }
 
-// Postpone ends the batch before a failed record, so that the pause before its retry takes no slot. It
-// reports whether it did. The step then ends its Item with ErrStopped. The failure is as for GiveUp.
+// Postpone ends the batch before a failed record, so that the pause before the retry doesn't occupy a slot. It
+// reports whether it ended the batch. If so, the step ends the record's Item with ErrStopped. The failure argument
+// is as for GiveUp.
 func (c *Calls) Postpone(retry int, at Mark, failure *Failure) bool {
 	if !c.Rules().MayPostpone {
 		return false

@@ -33,15 +33,15 @@ const (
 	kindMap
 )
 
-// builder collects the values of one column, or of a part of a nested column. Arrow's own
-// builders can't take back the values of a record that turns out to be bad.
+// builder collects the values of one column, or of a part of a nested column. It replaces Arrow's builders, which
+// can't remove the values of a record that turns out to be bad.
 type builder struct {
 	column  *Column
 	options *Options
 	typ     string // DuckDB's name
 	field   arrow.Field
 	kind    kind
-	width   int // of a value in bytes; 0 if values vary in size
+	width   int // bytes per value; 0 if values vary in size
 	size    int // the length of a fixed-size list; 0 for other types
 	// children are a struct's fields, a list's elements, or the entries of a map: a struct of
 	// key and value.
@@ -58,9 +58,9 @@ type builder struct {
 	spareData, spareEnds spares
 }
 
-// spares keeps the buffers of released batches for later ones. Allocating new buffers takes an
-// eighth of a simple query's time. Each column has its own spares, because their sizes differ. A
-// sync.Pool, as for masks, would cost memory for each column and core.
+// spares keeps the buffers of released batches for reuse. Allocating new buffers would take an eighth of a simple
+// query's time. Each column has its own spares, because buffer sizes differ between columns. A sync.Pool, which
+// masks uses, would cost memory for each column on each core.
 type spares struct {
 	*memory.GoAllocator
 	free chan []byte
@@ -82,7 +82,7 @@ func (s spares) take(size int) []byte {
 	case buffer := <-s.free:
 		return buffer[:0]
 	default:
-		return make([]byte, 0, max(size+size/8, 16)) // a decimal needs 16
+		return make([]byte, 0, max(size+size/8, 16)) // a decimal needs 16 bytes
 	}
 }
 
@@ -160,7 +160,7 @@ func (b *builder) exact() bool {
 	return (b.kind != kindText || b.typ == "VARCHAR") && !slices.ContainsFunc(b.children, inexact)
 }
 
-// reset starts a new batch, with room for one that is as large as the last.
+// reset starts a new batch, and reserves as much room as the last batch needed.
 func (b *builder) reset() {
 	b.data = b.spareData.take(len(b.data))
 	if b.width == 0 && b.kind != kindStruct {

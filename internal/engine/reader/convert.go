@@ -11,8 +11,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// convert parses the table's rows into the columns. It replaces the rows of an earlier call for the same table. It
-// returns the values that don't fit, by the index of their row.
+// convert parses the table's rows into the columns. If it was already called for this table, it replaces the rows
+// from that call. It returns the values that don't fit, by row index.
 func (d *Decoder) convert() (misfits map[int]Misfits) {
 	s := &d.csv
 	refuse := func(row int, m Misfit) {
@@ -51,7 +51,7 @@ func (d *Decoder) convert() (misfits map[int]Misfits) {
 	return misfits
 }
 
-// cells are one field of all rows of a table.
+// cells gives access to one field in all rows of a table.
 type cells struct {
 	*Dialect
 	text    []byte
@@ -104,8 +104,8 @@ func (d *Dialect) isNull(value []byte) bool {
 	return len(value) == 0 || slices.Contains(d.Nulls, asString(value))
 }
 
-// appendUsual appends cells, from a row on, as long as they have the most common form of their
-// type. It returns the first row that it has left to appendValue. These loops are the hot path.
+// appendUsual appends cells, starting at the given row, for as long as they have the most common form of their
+// type. It returns the first row that is left for appendValue. These loops are the hot path.
 func (c *cells) appendUsual(b *builder, row int) int {
 	plainNumbers := c.DecimalMark|c.Thousands == 0
 	switch {
@@ -159,8 +159,8 @@ func (c *cells) appendTexts(b *builder, row int) int {
 // shortText is how many bytes one instruction moves.
 const shortText = 16
 
-// shortTexts appends cells to data as long as they are short and there is room, and notes their ends.
-// It returns their count, and data's new size. It makes no call, so its variables stay in registers.
+// shortTexts appends cells to data, and records their ends, for as long as they are short and there is room. It
+// returns their count and the new size of data. It calls no functions, so its variables stay in registers.
 func (c *cells) shortTexts(data []byte, ends []int32, rows []row) (n, size int) {
 	ends, size, data = ends[:len(rows)], len(data), data[:cap(data)]
 	for i := range rows {
@@ -189,7 +189,8 @@ func (c *cells) appendNumbers(b *builder, row int) int {
 	for ok, again := false, 0; ; n++ {
 		if n >= again {
 			n += tinyNumbers(values[n:], c.rows[row+n:], c.ends, c.text, float)
-			again = n + 8 // the column may have no tiny numbers at all
+			// Wait 8 rows before trying again, because the column may have no tiny numbers at all.
+			again = n + 8
 		}
 		if n == len(values) {
 			break
@@ -202,8 +203,8 @@ func (c *cells) appendNumbers(b *builder, row int) int {
 	return row + n
 }
 
-// tinyNumbersPlain converts cells as long as they are unsigned numbers of up to eight bytes, and returns
-// their count. It makes no call, so its variables stay in registers.
+// tinyNumbersPlain converts cells for as long as they are unsigned numbers of up to eight bytes, and returns their
+// count. It calls no functions, so its variables stay in registers.
 func tinyNumbersPlain(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
 	rows = rows[:len(values)]
 	for i := range values {

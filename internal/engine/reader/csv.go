@@ -28,7 +28,7 @@ func (f FieldCount) Error() string {
 
 // csvState is the memory that a decoder reuses from block to block.
 type csvState struct {
-	fields []string // of the current file
+	fields []string // the current file's field names
 	places []int    // for each column, the index of its field; -1 if the file lacks it
 	masks  masks
 	lines  []uint32 // where the records end
@@ -45,7 +45,7 @@ type table struct {
 	// ends has the place of the byte before the first field, and then the end of each field.
 	ends []uint32
 	rows []row
-	// raw means that fields still have their quotes, and the last one its carriage returns.
+	// raw means that fields still have their quotes, and that the last field still has its carriage returns.
 	raw bool
 }
 
@@ -94,7 +94,8 @@ func (d *Decoder) addCSV(block Block) (used int) {
 	return used
 }
 
-// matchFields finds the columns among the fields of the current file. Their names are distinct in lower case.
+// matchFields finds each column among the fields of the current file. The field names are unique even in lower
+// case.
 func (d *Decoder) matchFields() {
 	s, fields := &d.csv, d.file.Fields
 	if fields == nil {
@@ -104,7 +105,7 @@ func (d *Decoder) matchFields() {
 		return
 	}
 	s.fields, s.places = fields, make([]int, len(d.builders))
-	numbers := make(map[string]int, len(fields)) // from 1
+	numbers := make(map[string]int, len(fields)) // field numbers start at 1
 	for i, name := range fields {
 		numbers[sqlname.Fold(name)] = i + 1
 	}
@@ -120,8 +121,8 @@ func (s *csvState) start(text []byte, raw bool) *table {
 	return &s.table
 }
 
-// splitByMasks is the fast way to fill the table. It returns false for text that needs splitByScanning. The argument
-// made has the masks that the scanner has already computed for the text, or is nil.
+// splitByMasks is the fast way to fill the table. It returns false if the text needs splitByScanning. The `made`
+// argument holds the masks that the scanner has already computed for the text, or is nil.
 func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	s := &d.csv
 	if made != nil {
@@ -131,7 +132,7 @@ func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	} else if !s.masks.index(&d.options.Dialect, text) || s.masks.open {
 		return 0, false
 	}
-	if n := len(text); n > 0 && text[n-1] != d.options.Newline() { // the last line has no end
+	if n := len(text); n > 0 && text[n-1] != d.options.Newline() { // the last line has no newline
 		w := &s.masks.words[n/wordBytes]
 		w.separators |= 1 << (n % wordBytes)
 		w.newlines |= 1 << (n % wordBytes)
@@ -194,8 +195,8 @@ func (d *Decoder) isBlank(record []byte) bool {
 	return len(d.csv.fields) != 1 && len(TrimLineEnd(record[d.options.skipIndent(record):])) == 0
 }
 
-// checkCount checks a record's number of fields. Filled is that number without the empty fields
-// at the end, which are ignored if they are surplus.
+// checkCount checks a record's number of fields. The filled argument is that number without trailing empty fields,
+// which are ignored if they are surplus.
 func (d *Decoder) checkCount(fields, filled int) error {
 	width := len(d.csv.fields)
 	if fields < width && !d.options.NullPadding || filled > width && !d.options.Lenient {

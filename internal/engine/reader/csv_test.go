@@ -36,7 +36,7 @@ type outcome struct {
 
 func (o outcome) String() string { return fmt.Sprintf("%d:%q", o.offset, o.text) }
 
-// readOutcomes reads a text in blocks of about a size.
+// readOutcomes reads a text in blocks of about blockSize bytes.
 func readOutcomes(o Options, text []byte, blockSize int) (all []outcome, err error) {
 	scanner, decoder, buffer := NewScanner(&o.Dialect, bytes.NewReader(text), 0), NewDecoder(o), make([]byte, blockSize)
 	for {
@@ -210,7 +210,7 @@ func modelOutcomes(d Dialect, text []byte, width int) (all []outcome) {
 	return all
 }
 
-// checkAnyText checks that each record is a row or bad, whatever the size of the blocks.
+// checkAnyText checks that each record becomes either a row or a bad record, for any block size.
 func checkAnyText(t *testing.T, d Dialect, text []byte, width int) {
 	want := modelOutcomes(d, text, width)
 	for _, size := range []int{1, 64, 700, 1 << 16} {
@@ -249,7 +249,8 @@ func FuzzCSV(f *testing.F) {
 // checkAsStandardLibrary compares with encoding/csv, if that accepts the text.
 func checkAsStandardLibrary(t *testing.T, text []byte) (compared bool) {
 	records, err := csv.NewReader(bytes.NewReader(text)).ReadAll()
-	if err != nil || len(records) == 0 || len(records[0]) < 2 || !utf8.Valid(text) || bytes.Contains(text, []byte("\r")) { // which it drops inside quotes
+	// Skip texts with a carriage return, which encoding/csv may drop inside quotes.
+	if err != nil || len(records) == 0 || len(records[0]) < 2 || !utf8.Valid(text) || bytes.Contains(text, []byte("\r")) {
 		return false
 	}
 	var want []string
@@ -316,7 +317,7 @@ func checkStarts(t *testing.T, random *rand.Rand, d Dialect, text []byte) {
 	}
 }
 
-// As in DuckDB, only the letters of ASCII have a case.
+// As in DuckDB, case is ignored only for ASCII letters.
 func TestFieldsOfOtherHeaders(t *testing.T) {
 	o := Options{Dialect: rfc4180}
 	for _, name := range []string{"id", "É", "é"} {
@@ -433,7 +434,7 @@ func BenchmarkCSV(b *testing.B) {
 	}
 }
 
-// Columns of short numbers, with a misfit now and then, have the values that strconv finds.
+// Columns of short numbers, with an occasional misfit, give the same values as strconv.
 func TestTinyNumbers(t *testing.T) {
 	random := rand.New(rand.NewPCG(2, 2))
 	for round := range 4000 {

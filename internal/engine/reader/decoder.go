@@ -24,7 +24,8 @@ const (
 	Offset
 	// Constant is the value in File.Constants under the column's name.
 	Constant
-	// Envelope is the field of Message.Envelope that Column.Key names; NULL for a record that is no message.
+	// Envelope is the field of Message.Envelope that Column.Key names. It is NULL for a record that doesn't come
+	// from a message.
 	Envelope
 )
 
@@ -45,8 +46,8 @@ type Column struct {
 	// OfSchema means that the type comes from a schema, and later schemas may have wider ones. A number that the type
 	// would round then doesn't fit.
 	OfSchema bool
-	// Empty means that a column is VARCHAR only because the sample had no value. A number then doesn't fit,
-	// since it would be compared as text.
+	// Empty means that the column is VARCHAR only because the sample had no values for it. A number then counts as
+	// a misfit, because it would be compared as text.
 	Empty bool
 	// Closed makes a record bad if a JSON object in this column has a field that its STRUCT lacks.
 	Closed bool
@@ -56,8 +57,8 @@ type Column struct {
 	// OrderGuessed means that nothing shows whether TimeFormat has the right order of day and month.
 	OrderGuessed bool
 
-	// Doubt and Date are results of detection, which notes show. Date is an example of a value in the guessed
-	// TimeFormat.
+	// Doubt and Date are results of detection that are shown in notes. Date is an example of a value in the
+	// guessed TimeFormat.
 	Doubt Doubt
 	Date  string
 }
@@ -75,12 +76,12 @@ type Options struct {
 	NotesUnknown bool
 	// AnyValues means that JSON records are values of any kind, even if no Record column is wanted.
 	AnyValues bool
-	// Zone is the time zone of timestamps without an offset; UTC if nil. It matters where a declared
-	// type has a zone and a value has none, or the reverse.
+	// Zone is the time zone of timestamps without an offset, or nil for UTC. It matters only if a declared type
+	// has a zone and a value doesn't, or the reverse.
 	Zone *time.Location
-	// Fallback, if set, gets each JSON value that doesn't fit its type, and may return another text
-	// for it. It also parses BLOB and INTERVAL, for which it returns the value's bytes in Arrow.
-	// With a Fallback, NaN is NULL in all types but floats.
+	// Fallback is optional. It is called for each JSON value that doesn't fit its type, and may return a
+	// replacement text. It also parses BLOB and INTERVAL values, for which it returns the bytes that Arrow stores.
+	// If Fallback is set, NaN becomes NULL in all types except floats.
 	Fallback func(typ string, text []byte, quoted bool) ([]byte, bool)
 }
 
@@ -110,11 +111,11 @@ type Misfit struct {
 	// Type is the type that the value should have: the column's, or a part of it if that is nested.
 	Type  string
 	Value string
-	// Wider is a type that holds the column's values and this value without loss. If the column's type would change
-	// the value, as with 007, Wider is VARCHAR. In other cases that need text, it is empty.
+	// Wider is a type that holds both the column's values and this value without loss. It is VARCHAR if the
+	// column's type would change the value, as with 007. In all other cases where only text would do, it is empty.
 	Wider string
-	// Format is the TimeFormat that the value has, if it shows that the guessed order of day and
-	// month is wrong.
+	// Format is the value's actual TimeFormat, if the value shows that the guessed order of day and month is
+	// wrong.
 	Format string
 }
 
@@ -137,18 +138,19 @@ func (b *builder) misfit(value []byte) Misfit {
 // Batch is a record batch with the places of its rows, and the bad records among them.
 type Batch struct {
 	arrow.RecordBatch
-	// Bad are in the order of the text.
+	// Bad lists the bad records, in the order of the text.
 	Bad []Bad
 	// DroppedNanos has the undeclared columns that lost digits beyond microseconds, each with its time type.
 	DroppedNanos []Column
-	// DroppedFields is true if a lenient dialect has left out a record's surplus fields, and one had a value.
+	// DroppedFields is true if a lenient dialect dropped a record's surplus fields, and at least one of them had a
+	// value.
 	DroppedFields bool
 	// Ignored has the unknown fields that the decoder's earlier batches didn't have.
 	Ignored []Ignored
 
 	offsets []int64
 	files   []fileEnd
-	spares  spares // for offsets
+	spares  spares // spare buffers for offsets
 }
 
 // Recycle releases the batch, and lets its decoder reuse the memory. Columns that were retained
@@ -184,9 +186,9 @@ type Decoder struct {
 	options  Options
 	schema   *arrow.Schema
 	builders []*builder // one for each column
-	limit    int        // of records in a batch, bad ones included
+	limit    int        // the most records in a batch, including bad ones
 
-	file  *File // of the block that is being added
+	file  *File // the file of the block that is being added
 	batch Batch // the batch so far, with an offset for each row
 	csv   csvState
 	json  jsonState
@@ -235,8 +237,8 @@ func (d *Decoder) Exact() bool {
 	return !slices.ContainsFunc(d.builders, func(b *builder) bool { return !b.exact() })
 }
 
-// Add appends the records of a block to the batch until that is full, and returns the rest.
-// The batch keeps no reference to the block's text. A block from a Scanner may be added once.
+// Add appends the records of a block to the batch until the batch is full, and returns the rest of the block. The
+// batch keeps no reference to the block's text. A block from a Scanner may be added only once.
 func (d *Decoder) Add(block Block, file *File) (rest Block) {
 	d.file = file
 	first := len(d.batch.offsets)
@@ -263,11 +265,11 @@ func (d *Decoder) addText(block Block) (used int) {
 	return d.addLines(d.firstPiece(block))
 }
 
-// pieceBytes is the most CSV or lines that one call of Add examines, unless a record is longer.
-// A scanner returns much larger blocks after a long record.
+// pieceBytes limits how much CSV or line text one call of Add examines, unless a single record is longer. The
+// limit is needed because a scanner returns much larger blocks after a long record.
 const pieceBytes = 1 << 20
 
-// firstPiece returns the records in a block's first pieceBytes, and at least one.
+// firstPiece returns the records in the first pieceBytes of a block, but at least one record.
 func (d *Decoder) firstPiece(block Block) Block {
 	if len(block.Text) <= pieceBytes {
 		return block

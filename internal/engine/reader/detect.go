@@ -15,7 +15,7 @@ type Sample struct {
 	Whole bool
 }
 
-// Given holds a job's CSV options. Detection keeps them.
+// Given holds the CSV options that a job specifies. Detection doesn't change them.
 type Given struct {
 	// Dialect has the job's values. Only the fields that have a flag below can be detected.
 	Dialect
@@ -34,8 +34,8 @@ var excelDelimiter = regexp.MustCompile(`^\x{feff}?sep=([,|;\t])[\r\n]`)
 // windowBytes is about how much text each delimiter is tried on.
 const windowBytes = 64 << 10
 
-// DetectCSV finds one dialect for the samples of several files; there must be at least one. It
-// always has a result: records that don't fit it turn out bad when they are read.
+// DetectCSV finds one dialect for the samples of one or more files. It always returns a result. Records that don't
+// fit the dialect become bad records when they are read.
 func DetectCSV(samples []Sample, given Given) *Table {
 	d := detector{Given: given, samples: slices.Clone(samples), window: windowBytes / len(samples)}
 	if d.Format = CSV; !d.HasLineEnd {
@@ -47,7 +47,8 @@ func DetectCSV(samples []Sample, given Given) *Table {
 			d.Delimiter = string(m[1])
 		}
 	}
-	// The leader is the sample that decides on the header. It should have two lines, since one line is weak evidence.
+	// The leader is the sample that decides whether there is a header. Prefer a sample with at least two lines,
+	// because one line is weak evidence.
 	firstWith := func(lines int) int {
 		return slices.IndexFunc(samples, func(s Sample) bool {
 			return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()})+1 >= d.Skip+lines
@@ -77,7 +78,7 @@ func DetectCSV(samples []Sample, given Given) *Table {
 type detector struct {
 	Given
 	samples []Sample
-	window  int // bytes of each sample
+	window  int // how many bytes of each sample are read
 }
 
 // trial is the result of reading the samples in one dialect.
@@ -93,8 +94,8 @@ type trial struct {
 
 var quotedField = regexp.MustCompile(`(^|[,|;\t\r\n])(?:"[^"]*")+`)
 
-// endsInReturns reports whether a carriage return alone ends the first line, and most others.
-// Lines inside quotes don't count.
+// endsInReturns reports whether a lone carriage return ends the first line and most other lines. Lines inside
+// quotes don't count.
 func endsInReturns(samples []Sample) bool {
 	votes := 0
 	for _, s := range samples {
@@ -123,8 +124,8 @@ func (d *detector) contains(s string) bool {
 	return slices.ContainsFunc(d.samples, func(sample Sample) bool { return bytes.Contains(sample.Text, []byte(s)) })
 }
 
-// delimiters returns the candidates that occur in the samples. It adds one candidate that doesn't occur, to try the
-// reading in which each line is one field.
+// delimiters returns the candidates that occur in the samples. It also adds one candidate that doesn't occur, to
+// test the possibility that each line is a single field.
 func (d *detector) delimiters() (list []string) {
 	if d.HasDelimiter {
 		return []string{d.Delimiter}
@@ -136,7 +137,7 @@ func (d *detector) delimiters() (list []string) {
 			list, absent = append(list, delimiter), absent || !occurs
 		}
 	}
-	if len(list) == 0 { // the job has given each of them another meaning
+	if len(list) == 0 { // the job uses every candidate for something else
 		return []string{"\x1f"}
 	}
 	return list
@@ -156,8 +157,8 @@ func (d *detector) startsWithOneField(delimiter byte) bool {
 	return types != 0 || bytes.IndexByte(first, delimiter) < 0
 }
 
-// tryQuotes returns the best trial with a delimiter. The quotes of RFC 4180 are the default, also
-// if the samples have none.
+// tryQuotes returns the best trial for a delimiter. It defaults to the quotes of RFC 4180, even if the samples
+// contain no quotes.
 func (d *detector) tryQuotes(delimiter string) *trial {
 	if d.HasQuote {
 		return d.tryEscapes(delimiter, d.Quote)
@@ -170,7 +171,8 @@ func (d *detector) tryQuotes(delimiter string) *trial {
 			return single
 		}
 	}
-	// One broken record must not turn the quotes of all others into text.
+	// Try without quotes only if flawed records outnumber quoted fields. One broken record must not turn the
+	// quotes of all other records into text.
 	if best.flawed > best.quoted && !d.Lenient {
 		if none := d.try(delimiter, 0, 0); none.lost < best.lost {
 			return none
@@ -223,7 +225,8 @@ func (d *detector) compare(a, b *trial) int {
 		count(d.inNumbers(b.Delimiter))-count(d.inNumbers(a.Delimiter)),
 		cmp.Compare(a.typedShare(), b.typedShare()),
 		a.fields-b.fields,
-		count(a.Delimiter == "\t" || a.Delimiter == ";" && a.typedShare() > 0), // values rarely have these, and often commas
+		// Prefer tabs and semicolons: values rarely contain them, but often contain commas.
+		count(a.Delimiter == "\t" || a.Delimiter == ";" && a.typedShare() > 0),
 	)
 }
 
@@ -273,9 +276,11 @@ func (d *detector) table(best *trial) *Table {
 		}
 	}
 	if !d.HasComment && !slices.ContainsFunc(best.layouts, (*layout).hasHashRecord) {
-		// Comments at the top are a preamble if that is enough: a later record may begin with #.
+		// If possible, treat comments at the top as a preamble rather than setting Comment, because a later record
+		// may begin with #.
 		varies := slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.skip() != leader.skip() })
-		// Without a header, a file outside the sample could have fewer such lines, and would silently lose records.
+		// That is unsafe without a header: a file outside the sample could have fewer comment lines, and would
+		// silently lose records.
 		if varies = varies || !t.Header && len(best.layouts) > 1 && leader.skip() > 0; varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
 			t.Comment, t.Skip = '#', d.Skip
 		} else if slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.comments }) {

@@ -10,7 +10,7 @@ import (
 )
 
 // doubtsHeader reports whether it is uncertain that the sample's first record is a header. The arguments are the
-// results of header.
+// results of layout.header.
 func (l *layout) doubtsHeader(is, evident bool) bool {
 	records := l.body()
 	if l.HasHeader || len(records) == 0 {
@@ -55,7 +55,7 @@ func (t *trial) sameFirstRecords() bool {
 	return differ
 }
 
-// usualNames are common names of columns with text.
+// usualNames are common names for text columns.
 var usualNames = sync.OnceValue(func() []string {
 	return strings.Fields(`address author category city code color comment company country customer date day department
 description email event file first firstname gender group host id item key kind label language last lastname level line location
@@ -85,8 +85,8 @@ var textTraits = []func(text string) bool{
 // manyValues is how many values are needed before equal lengths or repeated values count as evidence.
 const manyValues = 8
 
-// standsOut reports whether a field is written unlike all the values below it, or is missing
-// among values that keep repeating.
+// standsOut reports whether a field is written unlike all the values below it, or doesn't occur among these values
+// although they keep repeating.
 func standsOut(field string, values []string) bool {
 	all := func(are func(value string) bool) bool {
 		return !slices.ContainsFunc(values, func(value string) bool { return !are(strings.TrimSpace(value)) })
@@ -103,13 +103,13 @@ func standsOut(field string, values []string) bool {
 	})
 }
 
-// rareDelimiters are never detected, since values often have them.
+// rareDelimiters are never chosen by detection, because values often contain them.
 var rareDelimiters = []string{"\x01", "\x1f", "^", "~", "#", "§", "¦", "::"}
 
 // proseDelimiters are rare delimiters that also occur in ordinary sentences.
 var proseDelimiters = []string{Whitespace, ":"}
 
-// RareDelimiterIn returns a delimiter inside a record that detection never chooses; "" if there is none.
+// RareDelimiterIn returns one of the rareDelimiters that occurs in a record, or "" if none does.
 func RareDelimiterIn(record []byte) string {
 	for _, delimiter := range rareDelimiters {
 		if bytes.Index(record, []byte(delimiter)) > 0 {
@@ -144,8 +144,8 @@ func (d *detector) layoutWith(delimiter string) *layout {
 	return newLayout(&given, d.samples[0], min(d.window, windowBytes/8))
 }
 
-// betterDelimiter returns a rare delimiter that fits every line, if the chosen one loses records or gives
-// fewer columns; otherwise "". The chosen one may then be a part of the values.
+// betterDelimiter returns a rare delimiter that fits every line, if the chosen delimiter loses records or gives
+// fewer columns. The chosen delimiter may then really be part of the values. Otherwise it returns "".
 func (d *detector) betterDelimiter(chosen *layout) string {
 	for _, delimiter := range rareDelimiters {
 		if bytes.Index(chosen.records[0].text, []byte(delimiter)) <= 0 {
@@ -160,8 +160,9 @@ func (d *detector) betterDelimiter(chosen *layout) string {
 	return ""
 }
 
-// rareDelimiter returns a delimiter that would turn a single column of text into a table; "" if there is none. Spaces
-// and colons also occur in sentences, so with these the table must be aligned, or have numbers or times.
+// rareDelimiter returns a delimiter that would turn a single column of text into a table, or "" if there is none.
+// Spaces and colons also occur in sentences, so they qualify only if the table is aligned, or has numbers or
+// times.
 func (d *detector) rareDelimiter(one *trial) string {
 	whole := one.layouts[0]
 	records := whole.body()
@@ -188,8 +189,9 @@ func (d *detector) rareDelimiter(one *trial) string {
 	return ""
 }
 
-// otherSkip returns the number of lines above a table that begins further down than the best trial's; 0 if there
-// is none. Such a preamble is not skipped, because it is longer than its table, or looks like a table itself.
+// otherSkip looks for a table that begins further down than the best trial's table. It returns the number of lines
+// above that table, or 0 if there is none. Detection doesn't skip these lines, because they outnumber the table's
+// lines, or look like a table themselves.
 func (d *detector) otherSkip(best *trial, trials []*trial) int {
 	chosen := best.layouts[0]
 	if d.HasSkip || len(chosen.records) == 0 {

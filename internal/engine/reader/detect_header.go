@@ -22,7 +22,7 @@ const (
 	looks
 )
 
-// header reports whether the first of records is a header, and whether its values prove that.
+// header reports whether the first record is a header, and whether the values prove that.
 func (l *layout) header(records []shape) (is, evident bool) {
 	switch {
 	case l.HasHeader && !l.Header:
@@ -44,7 +44,7 @@ func (l *layout) hasEvidentHeader(records []shape) bool {
 // columns are text, it is a header.
 func (l *layout) compareFirst(records []shape) (is, evident bool) {
 	width := records[0].fields
-	// One field above a wider table is a title that could not be skipped.
+	// A single field above a wider table is not a header. It is a title that could not be skipped.
 	if usual, count := usualWidth(records); width == 1 && usual > 1 && count > 1 && 10*count >= 9*(len(records)-1) {
 		return false, false
 	}
@@ -70,8 +70,8 @@ func (l *layout) compareFirst(records []shape) (is, evident bool) {
 	return is, false
 }
 
-// columnsBelow returns the values below the first record, without NULLs. It takes records of
-// another width only if there are no others.
+// columnsBelow returns the values below the first record, by column and without NULLs. It uses records of a
+// different width only if no record has the right width.
 func (l *layout) columnsBelow(records []shape, width int) [][]string {
 	below := records[1:min(len(records), headerRecords)]
 	good := func(r shape) bool { return !r.flawed && l.fits(r, width) }

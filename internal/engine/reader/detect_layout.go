@@ -9,19 +9,19 @@ import (
 const (
 	// fewestRecords is the minimum number of records to read from a sample, even if they exceed the window.
 	fewestRecords = 20
-	// shortPreamble is by how many lines a preamble may be longer than its table.
+	// shortPreamble is how many more lines than its table a preamble may have.
 	shortPreamble = 8
-	// longestPreamble is the most lines that a preamble may have, comments aside.
+	// longestPreamble is the maximum number of lines in a preamble, not counting comments.
 	longestPreamble = 100
 )
 
 // shape describes a record that is not blank.
 type shape struct {
 	text   []byte
-	end    int // its place in the sample
+	end    int // where the record ends in the sample
 	fields int
-	filled int  // fields without the empty ones at the end
-	quoted int  // fields in quotes
+	filled int  // the number of fields, without trailing empty ones
+	quoted int  // the number of quoted fields
 	flawed bool // it breaks the rules for quotes
 	spans  bool // it has several lines
 	hash   bool // it begins with #, and may be a comment
@@ -34,7 +34,7 @@ type layout struct {
 	records  []shape
 	first    int // the index of the header, or of the first record if there is none
 	width    int
-	comments bool // the table has lines that begin with #, and none could be a record
+	comments bool // the table has lines that begin with #, and none of them could be a record
 	types    *guessRules
 }
 
@@ -56,7 +56,8 @@ func newLayout(given *Given, sample Sample, window int) *layout {
 	if !l.HasSkip {
 		l.first = slices.IndexFunc(l.records, func(r shape) bool { return r.end == plain[0].end })
 	}
-	// A line with # and the table's width is its header or a record, unless a header follows.
+	// A line that begins with # and has the table's width is a header or a record, not a comment, unless an
+	// evident header follows it.
 	above := func() bool { return l.first > 0 && l.records[l.first-1].hash && l.fits(l.records[l.first-1], l.width) }
 	if above() && !l.hasEvidentHeader(plain) {
 		for above() {
@@ -69,8 +70,8 @@ func newLayout(given *Given, sample Sample, window int) *layout {
 
 func isHash(r shape) bool { return r.hash }
 
-// scan finds the records in a window of the sample. It is strict even for a lenient dialect, since
-// flaws distinguish dialects.
+// scan finds the records in a window of the sample. It is strict even for a lenient dialect, because flaws help to
+// distinguish dialects.
 func (l *layout) scan(sample Sample, window int) {
 	d := l.Dialect
 	d.Header, d.Lenient = false, false
@@ -102,11 +103,12 @@ func (l *layout) scan(sample Sample, window int) {
 	}
 }
 
-// fits reports whether a record has a number of fields. Surplus empty ones are ignored.
+// fits reports whether a record has the given number of fields, ignoring surplus empty fields.
 func (l *layout) fits(r shape, width int) bool { return r.filled <= width && width <= r.fields }
 
 // preamble returns the number of lines above a header. Each of these lines must have fewer fields than the header.
-// They must not look like a table themselves: no two may have the same number of fields, unless that is one.
+// They also must not look like a table: no two of them may have the same number of fields, unless that number is
+// 1.
 func (l *layout) preamble(records []shape) int {
 	seen, widest := map[int]bool{}, 0
 	for i, r := range records[:min(len(records), longestPreamble)] {
@@ -121,8 +123,9 @@ func (l *layout) preamble(records []shape) int {
 	return 0
 }
 
-// beginsTable reports whether records are a header and its table. Length and width describe the preamble above them.
-// If the header is only text above text, the table must have no bad record, and be at least as long as the preamble.
+// beginsTable reports whether the records are a header followed by its table. The length and width arguments
+// describe the preamble above them. If both the header and the table are only text, the table must have no bad
+// records, and be at least as long as the preamble.
 func (l *layout) beginsTable(records []shape, length, width int) bool {
 	rows := 0
 	for _, r := range records[1:] {
@@ -146,7 +149,8 @@ func isProse(fields []string) bool {
 	return slices.ContainsFunc(fields, func(field string) bool { return strings.HasPrefix(field, " ") })
 }
 
-// widthOf returns the number of columns: the header's, or else that of most records.
+// widthOf returns the number of columns: the header's number of fields, or else the most common number among the
+// records.
 func (l *layout) widthOf(records []shape) int {
 	if len(records) == 0 {
 		return 1
@@ -198,7 +202,7 @@ func (l *layout) skip() int {
 	return bytes.Count(l.text[:l.records[l.first-1].end], []byte{l.Newline()})
 }
 
-// hasTitle reports whether the preamble has a line that is no comment.
+// hasTitle reports whether the preamble has a line that is not a comment.
 func (l *layout) hasTitle() bool {
 	return slices.ContainsFunc(l.records[:l.first], func(r shape) bool { return !r.hash })
 }

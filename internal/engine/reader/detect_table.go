@@ -11,11 +11,11 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// mostCells limits the values of one sample that are looked at. Only a wide table with short
-// records has that many.
+// mostCells limits how many values of one sample are examined. Only a wide table with short records reaches this
+// limit.
 const mostCells = 8 << 20
 
-// Table is a detected CSV dialect. It collects the columns of files, united by name, and their types.
+// Table is a detected CSV dialect. It also collects the columns of files, matched by name, and their types.
 type Table struct {
 	Dialect
 	// Leader is the index of the sample that decided about the preamble and the header.
@@ -26,15 +26,16 @@ type Table struct {
 	HeaderInDoubt bool
 	// OtherDelimiter fits the samples about as well as Delimiter. It is empty if none does.
 	OtherDelimiter string
-	// OtherSkip is the number of lines above a later place where the table may begin; 0 if there is none.
+	// OtherSkip is the number of lines above an alternative, later start of the table. It is 0 if there is no
+	// alternative.
 	OtherSkip int
 
 	leader  *layout
-	typed   map[int][]string // the leader's first values in its columns that aren't text
-	width   int              // of a file without a header
+	typed   map[int][]string // the first values of each non-text column in the leader
+	width   int              // the number of columns in a file without a header
 	names   []string
 	guesses []guess        // one for each name
-	places  map[string]int // of the names, in lower case
+	places  map[string]int // the index of each name, by its lower-case form
 }
 
 // Names returns the column names of a file; nil if the file ends before its header. It returns
@@ -44,7 +45,7 @@ func (t *Table) Names(s Sample) (names []string, ok bool) {
 		names = make([]string, t.width)
 	} else if size, header := t.Head(s.Text, s.Whole); header == nil {
 		return nil, size >= 0
-	} else if names, _ = t.Fields(header); len(names) == 0 { // a quote without an end
+	} else if names, _ = t.Fields(header); len(names) == 0 { // the header has an unclosed quote
 		names = []string{string(TrimLineEnd(header))}
 	}
 	digits := len(strconv.Itoa(len(names) - 1))
@@ -68,8 +69,8 @@ func Distinct(names []string) []string {
 	return names
 }
 
-// Add takes the values of a file into account. Names are the result of Names for that file. Bad
-// records have no influence on types.
+// Add uses the values of a file to refine the column types. The names argument is the result of Names for that
+// file. Bad records don't affect the types.
 func (t *Table) Add(s Sample, names []string) {
 	places := make([]int, len(names))
 	for i, name := range names {
@@ -97,7 +98,9 @@ func (d *Dialect) Records(s Sample) Block {
 	start, _ := d.Head(s.Text, true)
 	block := Block{Text: s.Text}.From(start)
 	if !s.Whole {
-		const longestValue = 1000 // in lines; a longer rest follows a quote that has no end
+		// longestValue is the most lines that an incomplete last record may have. A longer remainder must be the
+		// result of an unclosed quote.
+		const longestValue = 1000
 		if size, _ := d.Whole(block.Text, false); bytes.Count(block.Text[size:], []byte{d.Newline()}) < longestValue {
 			block.Text = block.Text[:size]
 		}
@@ -105,12 +108,13 @@ func (d *Dialect) Records(s Sample) Block {
 	return block
 }
 
-// addCells adds the values of a column. Invalid UTF-8 is bad in every type, and is left out.
+// addCells adds the values of a column. It skips invalid UTF-8, which is bad in every type.
 func (g *guess) addCells(c *cells) {
 	plain := c.DecimalMark|c.Thousands == 0 && len(c.Nulls) == 0
 	for row := 0; row < len(c.rows) && !g.isText(); row++ {
 		value := c.value(row)
-		if plain && g.seen && g.ruledOut|asNumber == ^typeSet(0) { // the usual case, without the calls of add
+		// Fast path for the usual case, which avoids calling add.
+		if plain && g.seen && g.ruledOut|asNumber == ^typeSet(0) {
 			if digits, places, ok := shortNumber(unsigned(value)); ok && digits <= 1<<53 && (places == 0 || g.fraction) {
 				if places > 0 && !g.decimals.done() {
 					g.decimals.add(value, digits, places)
@@ -124,7 +128,7 @@ func (g *guess) addCells(c *cells) {
 	}
 }
 
-// mostVersionBytes limits the Versions of all columns together, which are part of a job's plan.
+// mostVersionBytes limits the total size of all columns' Versions, because they are part of a job's plan.
 const mostVersionBytes = 32 << 10
 
 // Columns returns the columns of all files that were added, in the order of their first appearance.
@@ -145,9 +149,9 @@ func (t *Table) Columns() []Column {
 	return columns
 }
 
-// FolderType returns the type of a column from the values in folder names. It is VARCHAR unless all values are
-// booleans, numbers, dates or timestamps. A number with a fraction must keep its text, so the versions 1.1 and
-// 1.10 stay apart.
+// FolderType returns the type of a column whose values come from folder names. It is VARCHAR unless all values are
+// booleans, numbers, dates or timestamps. The type must preserve the text of a number with a fraction, so that the
+// versions 1.1 and 1.10 stay distinct.
 func FolderType(values []string) string {
 	all := func(test func(string) bool) bool {
 		return len(values) > 0 && !slices.ContainsFunc(values, func(value string) bool { return !test(value) })
@@ -179,7 +183,7 @@ func FitsFolder(c Column, value string) bool {
 // folderDigits is the precision of a folder's DECIMAL.
 const folderDigits = 18
 
-// isShortestFloat reports whether a DOUBLE is written as this text, apart from a final ".0".
+// isShortestFloat reports whether text is exactly how a DOUBLE is printed, apart from a final ".0".
 func isShortestFloat(text string) bool {
 	f, err := strconv.ParseFloat(text, 64)
 	if err != nil {
@@ -189,7 +193,7 @@ func isShortestFloat(text string) bool {
 	return slices.Contains([]string{plain, plain + ".0", exponent, "nan", "inf", "-inf"}, text)
 }
 
-// places returns the digits after the point of a DECIMAL's text; 0 for another text.
+// places returns the number of digits after the point if text is a DECIMAL, and 0 otherwise.
 func places(text string) int {
 	whole, fraction, _ := strings.Cut(strings.TrimPrefix(text, "-"), ".")
 	isNumber := whole != "" && strings.Trim(whole+fraction, "0123456789") == ""

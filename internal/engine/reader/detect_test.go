@@ -209,7 +209,7 @@ func TestDetectKeepsWhatIsGiven(t *testing.T) {
 	}
 }
 
-// A sample may end inside a quoted value, whose lines are no records.
+// A sample may end inside a quoted value. The lines of that value must not count as records.
 func TestDetectInPartOfFile(t *testing.T) {
 	sample := Sample{Text: []byte("a,b\n" + strings.Repeat("1,x\n", 9) + "2,\"one\ntwo,three\n")}
 	table := DetectCSV([]Sample{sample}, Given{Dialect: Dialect{MaxRecord: 1 << 20}})
@@ -273,7 +273,7 @@ func corpusFiles(t *testing.T, pattern string) map[string][]byte {
 func TestDetectCSVSpectrum(t *testing.T) {
 	answers := corpusFiles(t, "csv-spectrum/json/*.json")
 	for name, text := range corpusFiles(t, "csv-spectrum/csvs/*.csv") {
-		if name == "location_coordinates" { // its answer has another phone number
+		if name == "location_coordinates" { // this case's expected answer has a different phone number
 			answers[name] = fmt.Appendf(nil, "[%s]", bytes.Replace(answers[name], []byte("1234567890"), []byte("2095257564"), 1))
 		}
 		if !bytes.Contains(text, []byte("\r")) { // a checkout may have converted the line ends

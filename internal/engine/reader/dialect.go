@@ -1,6 +1,6 @@
 // Package reader turns CSV, JSON and lines into Arrow record batches and bad records. It
-// decides where a record begins, how a text is written, and which values fit a type. It
-// opens no files, and the caller decides what a bad record leads to.
+// decides where a record begins, which dialect a text has, and which values fit a type. It
+// opens no files, and the caller decides how to handle a bad record.
 //
 // A [Scanner] cuts a text into blocks of whole records, and a [Decoder] converts blocks into
 // batches. Blocks are independent, so several decoders can work on one text.
@@ -30,7 +30,7 @@ const BOM = "\xef\xbb\xbf"
 // Dialect describes how a text is written. Fields of other formats are ignored.
 type Dialect struct {
 	Format Format
-	// MaxRecord is the length of the longest record, in bytes. It must be positive.
+	// MaxRecord is the maximum length of a record, in bytes. It must be positive.
 	MaxRecord int64
 
 	// Delimiter separates CSV fields: one or several bytes, or Whitespace.
@@ -39,9 +39,9 @@ type Dialect struct {
 	Quote byte
 	// Escape makes a following Quote or Escape literal inside quotes; 0 for none.
 	Escape byte
-	// Comment begins CSV lines that are no records; 0 for none.
+	// Comment is the byte that begins a CSV comment line, or 0 for none.
 	Comment byte
-	// CheckComments makes a comment line with as many fields as a record a bad record.
+	// CheckComments turns a comment line into a bad record if the line has as many fields as a record.
 	CheckComments bool
 	// CarriageReturn means that \r ends CSV lines. Otherwise \n does, and any \r before it
 	// is ignored.
@@ -56,14 +56,15 @@ type Dialect struct {
 	NullPadding bool
 	// Nulls are the CSV values that mean NULL. An empty field always does.
 	Nulls []string
-	// DecimalMark and Thousands are the separators in CSV numbers; 0 for a point and for none.
+	// DecimalMark and Thousands are the separators in CSV numbers. A DecimalMark of 0 means a point, and a
+	// Thousands of 0 means no separator.
 	DecimalMark, Thousands byte
 
 	// Documents means that JSON values may span lines, or be the elements of an array.
 	// Such a text can't be cut into parts.
 	Documents bool
 
-	// RecordStart matches the first line of each record of Lines; nil if each line is one.
+	// RecordStart matches the first line of each record in the format Lines. If it is nil, each line is a record.
 	RecordStart *regexp.Regexp
 }
 
@@ -138,7 +139,7 @@ func (d *Dialect) Whole(text []byte, last bool) (size, records int) {
 	return size, records
 }
 
-// whole is Whole. It also returns the masks of the text, if it has needed them.
+// whole is like Whole, but also returns the text's masks if it had to compute them.
 func (d *Dialect) whole(text []byte, last bool) (size, records int, m *masks) {
 	if d.lineRecords(text) {
 		size, records = bytes.LastIndexByte(text, d.Newline())+1, bytes.Count(text, []byte{d.Newline()})

@@ -8,14 +8,16 @@ import (
 
 // The ways in which a CSV record can break the rules for quotes.
 var (
-	// ErrOpenQuote is a quote that is not closed within MaxRecord bytes, or only by a stray quote
-	// on a later line. Its record ends at the next newline, so that it swallows no other records.
+	// ErrOpenQuote is the error for a quote that is not closed within MaxRecord bytes, or is closed only by a
+	// stray quote on a later line. The record then ends at the next newline, so that it doesn't swallow other
+	// records.
 	ErrOpenQuote = errors.New("a quoted value has no end")
-	// ErrStrayQuote is text after a closing quote. Reading goes on as in an unquoted field.
+	// ErrStrayQuote is the error for text after a closing quote. The rest of the field is read as if it were
+	// unquoted.
 	ErrStrayQuote = errors.New("a quoted value has an unescaped quote in it")
 )
 
-// Fields returns the values of a CSV record. It returns them also with ErrStrayQuote.
+// Fields returns the values of a CSV record. It returns the values even if the error is ErrStrayQuote.
 func (d *Dialect) Fields(record []byte) (values []string, err error) {
 	_, err = d.scanCSV(record, true, func(raw []byte, quoted bool) {
 		if quoted {
@@ -32,8 +34,9 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 	if d.IsComment(text) {
 		return d.lineEnd(text, 0, last), nil
 	}
-	line := 0     // where the line's content ends
-	searched := 0 // no quote ends a field between here and the last stray quote
+	line := 0 // where the line's content ends
+	// searched is the offset up to which an earlier search found no quote that ends a field.
+	searched := 0
 	for at := d.skipIndent(text); ; {
 		start, open, closing := at, d.openingQuote(text, at), -1
 		if open >= 0 {
@@ -128,8 +131,8 @@ func (d *Dialect) isEscaped(text []byte, at int) bool {
 	return c == d.Quote && next == d.Quote || d.escapes() && c == d.Escape && (next == d.Quote || next == d.Escape)
 }
 
-// fieldEnd returns where the unquoted text at line[at] ends, and where the next field begins:
-// -1 if there is none.
+// fieldEnd returns where the unquoted text at line[at] ends, and where the next field begins. The second result is
+// -1 if there is no next field.
 func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
 	rest := line[at:]
 	if d.Delimiter != Whitespace {
@@ -149,8 +152,8 @@ func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
 	return at + i, len(line) - len(rest)
 }
 
-// lenientEnd is fieldEnd after a stray quote. The field runs to the line's first quote that
-// ends a field. Without such a quote, closing is -1 and the field is taken as unquoted.
+// lenientEnd is like fieldEnd, for use after a stray quote. The field extends to the first quote on the line that
+// ends a field. If there is no such quote, closing is -1, and the field is treated as unquoted.
 func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
 	for at := from; at >= 0; at = next {
 		if end, next = d.fieldEnd(line, at); end > at && line[end-1] == d.Quote {
@@ -218,7 +221,7 @@ func (d *Dialect) appendField(to []byte, value string) []byte {
 	return append(to, d.Quote)
 }
 
-// HasOpenQuote reports whether a record has a quote without an end.
+// HasOpenQuote reports whether a record has an unclosed quote.
 func (d *Dialect) HasOpenQuote(record []byte) bool {
 	if !d.hasQuote(record) {
 		return false

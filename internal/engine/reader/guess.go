@@ -12,7 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// typeSet is a set of types, as bits. The lowest is preferred.
+// typeSet is a bit set of types. Lower bits are preferred.
 type typeSet uint64
 
 // The types that need no TimeFormat. The bits above them stand for guessRules.formats.
@@ -21,7 +21,7 @@ const (
 	asBigint
 	asHugeint
 	asDouble
-	asLongNumber // text, because no type holds all digits, or keeps a code such as 12e3
+	asLongNumber // text, because no number type holds all digits or preserves a code such as 12e3
 	asTime
 	asDate
 	asTimestamp
@@ -40,13 +40,15 @@ type timeFormat struct{ typ, format string }
 
 // guessRules say which types a guess chooses from.
 type guessRules struct {
-	never   typeSet
-	first   typeSet // the job's own formats, which are preferred: 20260102 may be a date
+	never typeSet
+	// first holds the job's own formats, which are preferred. With such a format, 20260102 may be a date.
+	first   typeSet
 	formats []timeFormat
 	dialect Dialect // for the separators in numbers
 }
 
-// timeRules are the rules for JSON's strings. Only ISO 8601 leaves no doubt that a string is a time.
+// timeRules are the rules for JSON strings. They allow only ISO 8601, the only format that proves a string to be a
+// time.
 var timeRules = guessRules{never: asBoolean | asNumber}
 
 // usualFormats returns the formats that are tried for DATE or TIMESTAMP, the preferred one first.
@@ -60,7 +62,8 @@ func usualFormats(typ string) (all []timeFormat) {
 	}
 	for _, separator := range "-/. " {
 		for _, format := range formats {
-			if separator == '-' || !strings.HasPrefix(format, "%y") { // 31/12/24 is not in 2031
+			// Accept a leading two-digit year only with dashes, so that 31/12/24 isn't read as a date in 2031.
+			if separator == '-' || !strings.HasPrefix(format, "%y") {
 				all = append(all, timeFormat{typ, strings.ReplaceAll(format, "-", string(separator))})
 			}
 		}
@@ -68,7 +71,7 @@ func usualFormats(typ string) (all []timeFormat) {
 	return all
 }
 
-// guess finds the type of a column from its values. Each value fits the result.
+// guess infers the type of a column from its values. Every value fits the resulting type.
 type guess struct {
 	rules    *guessRules // may be nil until a value is added
 	ruledOut typeSet
@@ -78,10 +81,12 @@ type guess struct {
 	decimals decimals
 	name     string // the first number for which mayBeName is true
 	code     string // the first value such as 12e3, whose exponent suggests a code
-	date     string // a value in one of the rules' formats; if possible, one whose order matters
+	// date is a value in one of the rules' formats, preferably a value for which the order of day and month
+	// matters.
+	date string
 }
 
-// add takes a value into account. It must not be NULL.
+// add refines the guess with a value, which must not be NULL.
 func (g *guess) add(value []byte) {
 	if g.isText() {
 		g.seen = true
@@ -116,7 +121,8 @@ func (g *guess) addNumber(value []byte) typeSet {
 		g.seen, g.fraction, g.code = true, true, cmp.Or(g.code, string(value))
 		return asLongNumber
 	case types == 0:
-	case d.Format == JSON || d.DecimalMark|d.Thousands != 0: // the text or the job says that it has numbers
+	// JSON's syntax, or the job's number separators, show that the value is meant as a number.
+	case d.Format == JSON || d.DecimalMark|d.Thousands != 0:
 		g.seen, g.fraction = true, g.fraction || fraction
 	case !fraction:
 		g.seen = true
@@ -148,7 +154,7 @@ func (g *guess) merge(other guess) {
 	g.ruledOut, g.seen, g.fraction = g.ruledOut|other.ruledOut, g.seen || other.seen, g.fraction || other.fraction
 }
 
-// left returns the types that all values fit. Without values there are none.
+// left returns the types that all values fit. The set is empty if there were no values.
 func (g *guess) left() typeSet {
 	left := ^g.ruledOut
 	if !g.fraction && g.name == "" { // integers that are too long for HUGEINT stay exact as text
@@ -183,7 +189,7 @@ func (g *guess) result() (typ, format string) {
 
 // Doubt is a reason why a column may need another type than the guessed one.
 type Doubt struct {
-	// Has completes the sentence "The column has …". It is empty if there is no doubt.
+	// Has completes the sentence "The column has …". It is empty if the guessed type is certain.
 	Has string
 	// Other is the other type.
 	Other string
@@ -230,7 +236,7 @@ func (g *guess) doubtAboutDouble() Doubt {
 	return Doubt{}
 }
 
-// numberTypes returns the types that a value suggests as a number. A code suggests none.
+// numberTypes returns the number types that a value suggests. A code such as 007 suggests none.
 func (d *Dialect) numberTypes(value []byte) (types typeSet, fraction bool) {
 	if d.Format == CSV && d.DecimalMark|d.Thousands != 0 {
 		value, _ = d.plainNumber(nil, value)
@@ -325,7 +331,7 @@ func momentTypes(value []byte) typeSet {
 	return asMoment &^ asTimestampTZ
 }
 
-// wider returns a Misfit's Wider for a value that the builder has refused.
+// wider computes Misfit.Wider for a value that the builder has refused.
 func (b *builder) wider(value []byte) string {
 	value = bytes.TrimSpace(value)
 	switch b.kind {
@@ -358,7 +364,7 @@ func (b *builder) widerNumber(value []byte) string {
 	}
 	n, ok := parseNumeral(value)
 	if ok && n.isCode(b.options.Format) && b.column.Guessed {
-		if n.plus { // it may be a phone number or just positive
+		if n.plus { // the value may be a phone number, or just a positive number
 			return ""
 		}
 		return "VARCHAR"
@@ -384,7 +390,7 @@ func (b *builder) widerNumber(value []byte) string {
 	return ""
 }
 
-// hasLongIntegers reports whether one of the last integers is too long for a DOUBLE.
+// hasLongIntegers reports whether any of the most recent integers is too long for a DOUBLE.
 func (b *builder) hasLongIntegers() bool {
 	const looked = 256
 	return b.width == 8 && slices.ContainsFunc(arrow.Int64Traits.CastFromBytes(b.data[8*max(b.rows-looked, 0):]),

@@ -12,8 +12,8 @@ var (
 )
 
 const (
-	// maxPadding is how many NULLs one record may need for its missing fields. Without a limit,
-	// a list of empty objects in a wide STRUCT takes thousands of times the memory of its text.
+	// maxPadding limits how many NULLs one record may need for its missing fields. Without a limit, a list of
+	// empty objects read as a wide STRUCT would take thousands of times as much memory as its text.
 	maxPadding = 8 << 20
 	// maxJSONRecord keeps the text of a batch within Arrow's 32-bit offsets.
 	maxJSONRecord = math.MaxInt32 - batchBytes
@@ -30,14 +30,16 @@ type jsonState struct {
 	ignored []Ignored // the unknown fields so far
 	taken   int       // how many of these fields earlier batches have reported
 
-	// These belong to the current record.
+	// The following fields describe the current record.
 	misfits     Misfits
 	misfitBytes int
-	lastNode    *jsonNode // of the last misfit
+	lastNode    *jsonNode // the node of the last misfit
 	lastWider   string
 	padding     int
 	scratch     []byte
-	undecided   bool // an unknown field has no type yet, and a layout would hide its later values
+	// undecided means that an unknown field has no type yet. No layout is learned then, because it would skip the
+	// field's later values.
+	undecided bool
 }
 
 // prepare connects the columns to the parts of a record.
@@ -101,13 +103,13 @@ func (s *jsonState) wantsLayout() bool {
 	return len(s.layout.pieces) == 0 && s.layout.pays() && onlyFields && !s.undecided
 }
 
-// begin starts a record at a place.
+// begin starts a record at the given offset.
 func (s *jsonState) begin(at int) {
 	s.undecided = false
 	s.start, s.depth, s.err, s.misfits, s.misfitBytes, s.padding = at, 0, nil, nil, 0, 0
 }
 
-// dropRows keeps the first rows of the batch.
+// dropRows truncates the batch to the given number of rows.
 func (d *Decoder) dropRows(rows int) {
 	d.batch.offsets = d.batch.offsets[:rows]
 	for _, b := range d.builders {
@@ -140,7 +142,8 @@ func (d *Decoder) addDocument(block Block) (end int) {
 	if s.start == len(s.text) {
 		return s.start
 	}
-	if !punctuation[s.text[s.start]] { // the error in a number must not depend on the text after it
+	// Cut the text off after a bare number or word, so that its error doesn't depend on the text that follows.
+	if !punctuation[s.text[s.start]] {
 		s.text = s.text[:s.start+jsonEnd(s.text[s.start:], true)]
 	}
 	if end = d.addJSONRow(s.start, block.OffsetOf(s.start)); end == failed {
@@ -149,7 +152,7 @@ func (d *Decoder) addDocument(block Block) (end int) {
 	return end
 }
 
-// addJSONRow adds the value at a place as a row, and returns the value's end.
+// addJSONRow adds the value at offset `at` as a row, and returns the value's end.
 func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
 	s, row := &d.json, len(d.batch.offsets)
 	d.batch.offsets = append(d.batch.offsets, offset)

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// jsonResult is what reading a text gives: each row as JSON, with its offset.
+// jsonResult is the result of reading a text: each row as JSON, with its offset.
 type jsonResult struct {
 	rows    []string
 	offsets []int64

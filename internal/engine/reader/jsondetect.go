@@ -12,10 +12,10 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// DetectJSON finds the columns of JSON from the starts of files. The columns are the fields of
-// the objects. If there are none, the only column is "json", and its Source is Record.
+// DetectJSON finds the columns of JSON files from their first bytes. The columns are the fields of
+// the objects. If there are no fields, the only column is "json", and its Source is Record.
 //
-// Malformed records are ignored, and so are lines with other values among lines with objects.
+// Malformed records are ignored. If some lines hold objects, lines with other values are ignored too.
 // If all records are malformed, the error describes the first one.
 func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
 	var d jsonDetector
@@ -66,7 +66,7 @@ func (d *jsonDetector) addRecord(record []byte) {
 	}
 }
 
-// add adds the well-formed value at a place to a shape, and returns the value's end.
+// add adds the well-formed value at offset `at` to a shape, and returns the value's end.
 func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
 	switch c := d.text[at]; {
 	case d.depth > maxTypeDepth+1: // no type is that deep
@@ -97,7 +97,7 @@ func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
 	return end
 }
 
-// addObject ignores the keys that would make a record bad when it is read.
+// addObject adds an object to a shape. It ignores keys that would make the record bad when it is read.
 func (d *jsonDetector) addObject(s *jsonShape, at int) int {
 	s.kinds |= isObject
 	s.objects++
@@ -125,7 +125,8 @@ func (s *jsonShape) columns() []Column {
 	if s.kinds != isObject || s.mapValues() != nil {
 		return []Column{s.column(Column{Name: "json", Source: Record})}
 	}
-	taken := map[string]*shapeField{} // each name belongs to the first field that has it as its key
+	// If several keys differ only in case, the first field with that key gets the name.
+	taken := map[string]*shapeField{}
 	for _, f := range s.fields {
 		if name := sqlname.Fold(f.key); taken[name] == nil && isName(f.key) {
 			taken[name] = f
@@ -147,5 +148,5 @@ func (s *jsonShape) columns() []Column {
 	return columns
 }
 
-// isName reports whether SQL can have a key as a name.
+// isName reports whether a key can be used as a name in SQL.
 func isName(key string) bool { return key != "" && !strings.Contains(key, "\x00") }

@@ -6,8 +6,8 @@ import (
 	"io"
 )
 
-// IsDocuments reports whether the start of a JSON text needs Dialect.Documents: it is one array,
-// its values span lines, or its objects follow each other without any newline.
+// IsDocuments reports, from the start of a JSON text, whether the text needs Dialect.Documents. That is the case
+// if the text is one array, if its values span lines, or if its objects follow each other without any newline.
 func IsDocuments(start []byte) bool {
 	start = bytes.TrimLeft(bytes.TrimPrefix(start, []byte(BOM)), " \t\r\n")
 	p := jsonParser{text: bytes.TrimRight(start, " \t\r\n")}
@@ -15,7 +15,9 @@ func IsDocuments(start []byte) bool {
 		return false
 	}
 	if n := bytes.Count(p.text, newline); n > 0 && p.text[0] == '{' && n == bytes.Count(p.text, []byte("}\n{")) {
-		return false // inside a value, two objects would need a comma between them
+		// Each newline separates two objects. These must be top-level values, because nested objects would need a
+		// comma between them.
+		return false
 	}
 	_, later, _ := bytes.Cut(p.text, newline)
 	array, end := p.text[0] == '[', p.skip(0)
@@ -44,7 +46,7 @@ func isJSONLine(line []byte) bool {
 	return (p.peek(0) == '{' || p.peek(0) == '[') && p.skip(0) == len(p.text)
 }
 
-// jsonEnd is Dialect.End for documents. A record is a value with the white space before it.
+// jsonEnd implements Dialect.End for documents. A record is a value together with the white space before it.
 func jsonEnd(text []byte, last bool) int {
 	var f framer
 	at := skipSpace(text, 0)
@@ -57,8 +59,8 @@ func jsonEnd(text []byte, last bool) int {
 	return -1
 }
 
-// framer finds the end of a JSON value by its quotes and brackets alone, so that a malformed
-// value has an end too. A string ends at a newline at the latest.
+// framer finds the end of a JSON value using only its quotes and brackets, so that even a malformed value has an
+// end. An unclosed string ends at the next newline.
 type framer struct {
 	depth           int
 	quoted, escaped bool
@@ -66,12 +68,13 @@ type framer struct {
 	word            bool // the value is a number or a word
 }
 
-// punctuation marks the bytes that end a number or a word, beside white space.
+// punctuation marks the bytes, other than white space, that end a number or a word.
 var punctuation = [256]bool{'"': true, '{': true, '}': true, '[': true, ']': true, ',': true}
 
 func endsWord(c byte) bool { return punctuation[c] || isJSONSpace(c) }
 
-// end reads the next piece of a value. It returns the value's end in it; -1 if it goes on.
+// end reads the next piece of a value. It returns the offset in text at which the value ends, or -1 if the value
+// continues.
 func (f *framer) end(text []byte) int {
 	for at := 0; at < len(text); at++ {
 		if f.quoted && !f.escaped {
@@ -102,8 +105,8 @@ func (f *framer) end(text []byte) int {
 	return -1
 }
 
-// BrokenJSON is the error for a top-level JSON array that lacks a comma, an element or its end,
-// and for a value without an end that may hold other records.
+// BrokenJSON is the error for a top-level JSON array that lacks a comma, an element or its closing bracket. It is
+// also the error for an unterminated value that may have swallowed other records.
 type BrokenJSON struct {
 	// Offset is the place of the fault in the text that the scanner reads, in bytes.
 	Offset int64
@@ -134,7 +137,7 @@ type unwrapper struct {
 
 	maxRecord  int64
 	arrayStart int64    // the offset of the last array
-	wrapped    bool     // a newline has followed arrayStart
+	wrapped    bool     // a newline has occurred since arrayStart
 	long       *TooLong // the last array, if it is too long and on one line
 }
 
@@ -151,7 +154,7 @@ func (u *unwrapper) Read(text []byte) (int, error) {
 	return n, err
 }
 
-// blank unwraps the next piece of text. If it fails, it returns the place of the fault.
+// blank unwraps the next piece of text in place. On failure, it returns the offset of the fault.
 func (u *unwrapper) blank(text []byte) (at int, err error) {
 	for at < len(text) {
 		switch c, offset := text[at], u.offset+int64(at); {

@@ -7,13 +7,13 @@ import (
 	"math/bits"
 )
 
-// jsonLayout is a JSON line without its values. Most lines of a file have the same layout, and
-// comparing it is faster than parsing. A line that matches has the grammar and the keys of the line
-// that the layout came from. Every other line, and every bad one, is left to addJSONLine.
+// jsonLayout is a template: a JSON line with its values removed. Most lines of a file have the same layout, and
+// matching a line against it is faster than parsing. A matching line has the same structure and keys as the line
+// from which the layout was learned. All other lines, and all bad lines, are left to addJSONLine.
 type jsonLayout struct {
 	pieces       []jsonPiece // empty if there is no layout
 	absent       int         // how many columns the layout has no value for
-	hits, misses int         // the lines of the current batch that matched, and that didn't
+	hits, misses int         // how many lines of the current batch matched, and how many didn't
 }
 
 // jsonPiece is up to 16 bytes of a layout, and the value after them.
@@ -34,13 +34,13 @@ const (
 	otherValue
 )
 
-// maxLayoutBytes is the length of the longest line that gives a layout.
+// maxLayoutBytes is the length of the longest line from which a layout is learned.
 const maxLayoutBytes = 16 << 10
 
 // pays reports whether enough lines of the batch have matched to keep using the layout.
 func (l *jsonLayout) pays() bool { return l.misses <= 16+l.hits/2 }
 
-// restart begins a batch. It drops a layout that didn't pay.
+// restart begins a new batch. It drops the layout if too few lines matched it.
 func (l *jsonLayout) restart() {
 	if !l.pays() {
 		l.pieces = l.pieces[:0]
@@ -121,7 +121,7 @@ func (d *Decoder) addMatchingLine(block Block) (end int) {
 	return end
 }
 
-// addPieces compares the layout with the line at a place, appends its values, and returns its end.
+// addPieces matches the line at offset `at` against the layout, appends the line's values, and returns its end.
 func (s *jsonState) addPieces(text []byte, at int) int {
 	s.text = nil
 	for i := range s.layout.pieces {
@@ -149,7 +149,8 @@ func (s *jsonState) addPieces(text []byte, at int) int {
 		if at += size; size > 0 {
 			continue
 		}
-		if s.text == nil { // a value must not reach into the next line
+		// Limit the parser to this line, because a value must not extend into the next line.
+		if s.text == nil {
 			s.text = text[:at+max(bytes.IndexByte(text[at:], '\n'), 0)]
 		}
 		if s.depth = p.depth; p.node == nil {
@@ -164,13 +165,13 @@ func (s *jsonState) addPieces(text []byte, at int) int {
 	return at
 }
 
-// window is the text from the start of a value. Its fixed size spares most checks of bounds.
+// window is the text at the start of a value. Its fixed size lets the compiler omit most bounds checks.
 type window [32]byte
 
 // word returns eight bytes.
 func (w *window) word(at int) uint64 { return binary.LittleEndian.Uint64(w[at : at+8]) }
 
-// endsNumber reports whether a comma or a brace is at a place.
+// endsNumber reports whether the byte at offset `at` is a comma or a closing brace.
 func (w *window) endsNumber(at int) bool { return w[at] == ',' || w[at] == '}' }
 
 // usualSize returns the size of true, false, null, or an unsigned number of up to 16 digits and 8
@@ -235,8 +236,8 @@ func (b *builder) appendTinyNumber(w *window) int {
 	return size
 }
 
-// jsonWords has true, false and null by their first bytes, as little-endian numbers. A table needs no
-// branch, which random truth values would mispredict. Its other rows have the size 0.
+// jsonWords maps the first byte of true, false and null to the whole word, as a little-endian number. All other
+// entries have the size 0. A table lookup avoids a branch, which would be mispredicted for random booleans.
 var jsonWords = [256]struct {
 	text, mask uint64
 	size       int

@@ -13,8 +13,8 @@ func layoutLine(unwanted, integer, double, text string) string {
 
 var layoutOptions = jsonOptions("i BIGINT, d DOUBLE, s VARCHAR, absent BIGINT", "guessed closed")
 
-// checkAfterLayout checks that lines give the same rows and bad records after a line with a layout,
-// as they do after an empty object, whose layout matches nothing else.
+// checkAfterLayout checks that a learned layout doesn't change the results. The lines must give the same rows and
+// bad records after the line `first` as after an empty object, whose layout matches no other line.
 func checkAfterLayout(t *testing.T, first, lines string) {
 	t.Helper()
 	if strings.Contains(lines, "NaN") || strings.Contains(lines, "Infinity") { // readJSON cannot print them

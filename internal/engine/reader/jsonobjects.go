@@ -9,10 +9,10 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// UnknownField is the error for a JSON field that has no place in closed columns.
+// UnknownField is the error for a JSON field that matches no column, or no STRUCT field, when Closed is set.
 type UnknownField struct {
 	Key string
-	// Column has the STRUCT that lacks the field; nil for a field of the record itself.
+	// Column is the column whose STRUCT lacks the field. It is nil for a top-level field of the record.
 	Column *Column
 }
 
@@ -36,29 +36,29 @@ type jsonObject struct {
 	reported     map[string]bool // the unknown keys that were noted
 
 	steps  map[string]*jsonStep // by their text
-	cached int                  // roughly the bytes of steps
+	cached int                  // the approximate size of steps, in bytes
 	start  jsonStep             // start.next is the first step of the previous object
 }
 
 // maxCachedSteps bounds the memory for the steps of unknown keys in one jsonObject, in bytes.
 const maxCachedSteps = 256 << 10
 
-// jsonStep is the text that leads to a value of an object: the brace or comma, the key, the
-// colon and white space. Most objects repeat the steps of the one before, so one comparison
-// usually replaces parsing and looking up a key.
+// jsonStep is the text that precedes a value in an object: the brace or comma, the key, the colon and white space.
+// Most objects repeat the steps of the previous object, so one comparison usually replaces parsing and looking up
+// a key.
 type jsonStep struct {
 	text    string
 	words   [2]uint64 // the text, if it has at most 16 bytes
 	masks   [2]uint64 // select the bytes of words that the text fills
 	next    *jsonStep // the step that followed this one last time
 	node    *jsonNode // nil if the value is not wanted
-	inexact bool      // the key differs from the node's by case
+	inexact bool      // the key matches the node's key only if case is ignored
 	unknown *string   // an unknown key that is not reported yet; otherwise nil
 }
 
 func (s *jsonStep) setText(text []byte) {
 	if s.text = string(text); len(text) > 16 {
-		s.words[0] = 1 // which no masked text equals
+		s.words[0] = 1 // never matches, because the masks are 0
 		return
 	}
 	for i, c := range text {
@@ -67,7 +67,8 @@ func (s *jsonStep) setText(text []byte) {
 	}
 }
 
-// isShortAt compares a short step with the text at a place, without a call. It may miss a match.
+// isShortAt reports whether a short step matches the text at offset `at`. It makes no function call, and may miss
+// a match.
 func (s *jsonStep) isShortAt(text []byte, at int) bool {
 	text = text[at:]
 	return len(text) >= 16 && (binary.LittleEndian.Uint64(text)&s.masks[0]^s.words[0])|(binary.LittleEndian.Uint64(text[8:])&s.masks[1]^s.words[1]) == 0
@@ -84,7 +85,7 @@ func newJSONObject(nodes []*jsonNode, known []string, closed bool) *jsonObject {
 	return o
 }
 
-// object appends the fields of the object at a place, as the given row of their builders.
+// object appends the fields of the object at offset `at` to their builders, as the given row.
 func (s *jsonState) object(o *jsonObject, at, row int) int {
 	if s.depth++; s.depth > maxDepth {
 		return s.fail(errDepth)
@@ -128,7 +129,8 @@ type jsonValue struct {
 	at   int
 }
 
-// inexactFields appends the values whose keys differ by case, unless the exact key was there too.
+// inexactFields appends the values whose keys match only if case is ignored, unless the object also has the exact
+// key.
 func (s *jsonState) inexactFields(values []jsonValue, row int) bool {
 	for _, v := range slices.DeleteFunc(values, func(v jsonValue) bool { return v.node.rows > row }) {
 		if s.field(v.node, v.at, row) == failed {
@@ -159,8 +161,8 @@ func (s *jsonState) pad(o *jsonObject, row, end int) int {
 	return end
 }
 
-// nextStep parses the step after the given one, and returns it with the place of its value.
-// It returns no step at the object's end.
+// nextStep parses the step that follows `after`, and returns it with the offset of its value. At the end of the
+// object, the step is nil.
 func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *jsonStep, at int) {
 	key, at := s.nextKey(from, after == &o.start)
 	if key == nil {
@@ -182,7 +184,7 @@ func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *js
 	return step, at
 }
 
-// match finds the node for a key as it is written. Only declared columns ignore case.
+// match finds the node for a key as written in the text. Case is ignored only for declared columns.
 func (o *jsonObject) match(written []byte) (*jsonStep, error) {
 	key, ok := unescapeJSON(nil, written, false)
 	if !ok {

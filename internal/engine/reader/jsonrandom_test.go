@@ -84,7 +84,7 @@ func randomJSON(r *rand.Rand, documents bool) (records []any, text []byte) {
 		values = []any{records}
 	}
 	for _, v := range values {
-		_ = encoder.Encode(v) // all values are JSON's own
+		_ = encoder.Encode(v) // can't fail: all values are plain JSON values
 		if documents && r.IntN(2) == 0 {
 			out.Truncate(out.Len() - 1)
 		}
@@ -92,7 +92,7 @@ func randomJSON(r *rand.Rand, documents bool) (records []any, text []byte) {
 	return records, out.Bytes()
 }
 
-// withoutNulls removes the null fields of objects, which equal missing ones in a STRUCT.
+// withoutNulls removes the null fields of objects. In a STRUCT, a null field is the same as a missing one.
 func withoutNulls(value any) any {
 	switch v := value.(type) {
 	case []any:

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// jsonKinds is a set of kinds of JSON values. Null is none.
+// jsonKinds is a set of kinds of JSON values. Null doesn't count as a kind.
 type jsonKinds uint8
 
 const (
@@ -41,7 +41,7 @@ var numberRules = guessRules{never: ^asNumber, dialect: Dialect{Format: JSON}}
 type jsonShape struct {
 	kinds   jsonKinds
 	numbers guess
-	times   guess // of the strings
+	times   guess // the guess for the string values
 	notUUID bool
 	element *jsonShape
 	objects int
@@ -89,8 +89,8 @@ func (s *jsonShape) addString(text []byte) {
 	}
 }
 
-// mayBeTime rules out strings that a time type would accept but should not get, such as the
-// version 2026.1.5, and times with nanoseconds.
+// mayBeTime returns false for strings that a time type would accept, but that should stay text: versions such as
+// 2026.1.5, and times with nanoseconds.
 func mayBeTime(text []byte) bool {
 	digits, rest := cutDigits(text)
 	return len(digits) > 0 && len(rest) > 0 && (rest[0] == '-' || rest[0] == ':') && !hasNanoseconds(text)
@@ -185,7 +185,8 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 	case s.kinds == isBoolean:
 		return "BOOLEAN"
 	case s.kinds == isNumber:
-		return t.guessed(&s.numbers, "JSON") // as VARCHAR, long numbers would become strings
+		// Fall back to JSON, because VARCHAR would turn long numbers into strings.
+		return t.guessed(&s.numbers, "JSON")
 	case s.kinds == isString && !s.notUUID:
 		return "UUID"
 	case s.kinds == isString:
@@ -198,7 +199,8 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 	return "VARCHAR" // all values are null, and later ones of any kind can be read as text
 }
 
-// guessed returns the type that a guess has found. In place of VARCHAR, it returns the argument text.
+// guessed returns the type that a guess has found. If that type is VARCHAR, it returns the `text` argument
+// instead.
 func (t *typeNamer) guessed(g *guess, text string) string {
 	typ, _ := g.result()
 	doubt := g.doubt()

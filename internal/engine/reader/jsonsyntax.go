@@ -19,17 +19,17 @@ var (
 	errSurrogate = errors.New("a string has half of a UTF-16 surrogate pair")
 )
 
-// jsonParser checks the grammar of RFC 8259, with NaN and Infinity as numbers. Its methods take
-// a place in the text and return a later one, or failed after they have set err.
+// jsonParser checks the grammar of RFC 8259, and also accepts NaN and Infinity as numbers. Its methods take an
+// offset in the text and return a later offset. On error, they set err and return the constant `failed`.
 type jsonParser struct {
 	text  []byte
-	start int // of the record
+	start int // the offset of the current record
 	depth int
 	err   error
 	fault int // the place of a syntax error
 }
 
-// failed is returned in place of a position.
+// failed is returned instead of an offset after an error.
 const failed = -1
 
 func (p *jsonParser) fail(err error) int {
@@ -63,7 +63,7 @@ func skipSpace(text []byte, at int) int {
 	return at
 }
 
-// skip returns the end of the value that begins at a place.
+// skip returns the end of the value that begins at offset `at`.
 func (p *jsonParser) skip(at int) int {
 	text := p.text
 	switch c := p.peek(at); {
@@ -100,7 +100,7 @@ func (p *jsonParser) skip(at int) int {
 	return p.expected(at, "a value")
 }
 
-// skipObject is members without a visitor. It has a short cut for keys without escapes.
+// skipObject is like members, without a visitor. It has a fast path for keys without escapes.
 func (p *jsonParser) skipObject(at int) int {
 	if p.depth++; p.depth > maxDepth {
 		return p.fail(errDepth)
@@ -166,10 +166,11 @@ func plainEnd(text []byte, at int) int {
 	return at
 }
 
-// specialBytes sets the top bit of the first quote, backslash or control character among eight
-// bytes. A borrow can set false bits, but only above that one.
+// specialBytes sets the top bit of the first quote, backslash or control character among eight bytes. A borrow can
+// set spurious bits, but only in later bytes.
 func specialBytes(x uint64) uint64 {
-	// Flipping one bit makes the quote the first byte above the control characters.
+	// XOR with 0x02 turns the quote (0x22) into 0x20, just above the control characters, so one subtraction finds
+	// both.
 	return ((x ^ ones*0x02 - ones*0x21) | (x ^ ones*'\\' - ones)) &^ x & (ones << 7)
 }
 
@@ -220,7 +221,7 @@ func (p *jsonParser) skipDigits(from int) int {
 	return at
 }
 
-// digitsAt counts up to eight digits at a place. Near the text's end it counts none.
+// digitsAt counts up to eight digits starting at offset `at`. Near the end of the text, it returns 0.
 func digitsAt(text []byte, at int) int {
 	if at+8 > len(text) {
 		return 0
@@ -271,8 +272,8 @@ func (p *jsonParser) members(at int, visit func(key []byte, at int) int) int {
 	return at
 }
 
-// nextKey reads from an object's opening brace, or from the end of one of its values, to the
-// start of the next value. It returns no key at the object's end.
+// nextKey reads from an object's opening brace, or from the end of one of its values, to the start of the next
+// value. At the end of the object, the key is nil.
 func (p *jsonParser) nextKey(at int, first bool) (key []byte, next int) {
 	if first {
 		at++

@@ -11,8 +11,8 @@ import (
 // jsonNode appends JSON values to a builder.
 type jsonNode struct {
 	*builder
-	root    *builder  // the column's
-	key     string    // in the enclosing object
+	root    *builder  // the builder of the whole column
+	key     string    // the node's key in the enclosing object
 	twin    *jsonNode // another column with the same key
 	padding int       // how many values a NULL takes
 	short   bool      // the type is BIGINT or DOUBLE
@@ -39,7 +39,7 @@ func newJSONNode(b, root *builder, key string) *jsonNode {
 	return n
 }
 
-// value appends the value at a place. A value that doesn't fit is noted, and parsing goes on.
+// value appends the value at offset `at`. A value that doesn't fit is recorded as a misfit, and parsing continues.
 func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	first := s.peek(at)
 	if n.short {
@@ -76,7 +76,7 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	switch {
 	case text[0] == 'n':
 	case n.column.Guessed && n.kind == kindText && (n.isStrict() || n.typ != "VARCHAR"):
-		// As strings, numbers would compare and print differently.
+		// Don't store a number as a string, because it would then compare and print differently.
 		s.misfit(n, text, "JSON")
 	case n.column.Empty && n.wider(text) != "":
 		s.misfit(n, text, n.wider(text))
@@ -95,8 +95,8 @@ func (n *jsonNode) isStrict() bool {
 
 var stringOrNonFinite = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)
 
-// withoutNaN replaces NaN with null, for a type other than a float. A value that stays JSON also
-// loses its infinities.
+// withoutNaN replaces NaN with null, for types other than floats. If the value stays JSON, infinities become null
+// too.
 func withoutNaN(value []byte, staysJSON bool) []byte {
 	if !bytes.Contains(value, []byte("NaN")) && !(staysJSON && bytes.Contains(value, []byte("Infinity"))) {
 		return value
@@ -132,7 +132,7 @@ func (s *jsonState) null(n *jsonNode, end int) int {
 	return end
 }
 
-// stringValue appends a string. Only declared types take numbers and booleans in quotes.
+// stringValue appends a string. Quoted numbers and booleans are accepted only for declared types.
 func (s *jsonState) stringValue(n *jsonNode, at int) int {
 	end, escaped := s.skipString(at)
 	if end == failed {
@@ -206,7 +206,7 @@ func (s *jsonState) mapValue(n *jsonNode, at int) int {
 	return end
 }
 
-// repeated returns a value that occurs twice from a row on. The builder must not be nested.
+// repeated returns a value that occurs twice in the rows starting at `from`. The builder must not be nested.
 func (b *builder) repeated(from int) (value []byte, found bool) {
 	values := make([][]byte, 0, 16)
 	for row := from; row < b.rows; row++ {
@@ -225,12 +225,14 @@ func (b *builder) repeated(from int) (value []byte, found bool) {
 	return nil, false
 }
 
-// maxMisfitBytes roughly bounds the misfits of one record. Each may repeat its column's type.
+// maxMisfitBytes roughly limits the memory for one record's misfits. Each misfit may hold a copy of its column's
+// type.
 const maxMisfitBytes = 1 << 20
 
-// misfit notes a value that doesn't fit. Wider is a type for the node that would hold it, or empty.
+// misfit records a value that doesn't fit. The wider argument is a type for the node that would hold the value, or
+// empty.
 func (s *jsonState) misfit(n *jsonNode, value []byte, wider string) {
-	// The elements of a list often fail in the same way.
+	// Skip a repeat of the last misfit: the elements of a list often fail in the same way.
 	if s.misfits != nil && s.lastNode == n && s.lastWider == wider || s.misfitBytes > maxMisfitBytes {
 		return
 	}
@@ -242,7 +244,7 @@ func (s *jsonState) misfit(n *jsonNode, value []byte, wider string) {
 	s.misfitBytes += 64 + len(wider)
 }
 
-// typeWith returns the builder's type, with another type for one of its parts.
+// typeWith returns the builder's type, with the type of the given nested part replaced by typ.
 func (b *builder) typeWith(part *builder, typ string) string {
 	children := b.children
 	switch {

@@ -6,7 +6,7 @@ import (
 	"unicode/utf8"
 )
 
-// ErrEncoding is a record that is not UTF-8.
+// ErrEncoding is the error for a record that is not valid UTF-8.
 var ErrEncoding = errors.New("invalid UTF-8")
 
 // addLines adds lines until the batch is full, and returns how many bytes it has used.

@@ -51,7 +51,7 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 	return m.dropQuoted(text)
 }
 
-// cut keeps the masks of the first bytes, which must end outside quotes.
+// cut truncates the masks to the first size bytes. The cut must lie outside quotes.
 func (m *masks) cut(size int) {
 	m.words, m.open = m.words[:size/wordBytes+1], false
 	end, used := &m.words[size/wordBytes], uint64(1)<<(size%wordBytes)-1
@@ -95,9 +95,10 @@ func (m *masks) dropQuoted(text []byte) bool {
 	return true
 }
 
-// places appends the places of the separators to one list, and the newlines' places to another.
+// places appends the offsets of the separators to the first list, and the offsets of the newlines to the second.
 func (m *masks) places(separators, newlines []uint32) ([]uint32, []uint32) {
-	const strip = 64 // words at a time, which keeps the spare room small
+	// Process this many words at a time, so that the lists need little spare capacity.
+	const strip = 64
 	for at := 0; at < len(m.words); at += strip {
 		words := m.words[at:min(at+strip, len(m.words))]
 		separators, newlines = slices.Grow(separators, (strip+1)*wordBytes), slices.Grow(newlines, (strip+1)*wordBytes)
@@ -106,7 +107,7 @@ func (m *masks) places(separators, newlines []uint32) ([]uint32, []uint32) {
 	return separators, newlines
 }
 
-// appendPlacesPlain is places for words that begin at base in the text.
+// appendPlacesPlain is the portable implementation of places, for words that begin at offset base in the text.
 func appendPlacesPlain(words []word, base uint32, separators, newlines []uint32) ([]uint32, []uint32) {
 	for _, w := range words {
 		for rest := w.separators; rest != 0; rest &= rest - 1 {
@@ -122,7 +123,7 @@ func appendPlacesPlain(words []word, base uint32, separators, newlines []uint32)
 
 var spareMasks = sync.Pool{New: func() any { return new(masks) }}
 
-// wholeByMasks is Whole for CSV that masks can index. For other text it finds no record.
+// wholeByMasks is like Whole, for CSV that masks can index. For other text, it finds no records.
 func (d *Dialect) wholeByMasks(text []byte) (size, records int, m *masks) {
 	if m = spareMasks.Get().(*masks); !m.index(d, text) {
 		spareMasks.Put(m)

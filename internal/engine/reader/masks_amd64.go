@@ -17,8 +17,8 @@ func classify(text []byte, delimiter, newline, quote byte, words []word) (quoted
 //go:noescape
 func classifyAVX2(text *byte, n int, words *word, delimiter, newline, quote byte) (quotes, high uint64)
 
-// appendPlaces is appendPlacesPlain, with bit instructions if the processor has them. Both lists
-// must have room for the bits of one word more than there are.
+// appendPlaces is like appendPlacesPlain, but uses bit instructions if the processor has them. Both lists must
+// have spare capacity for (len(words)+1)*wordBytes entries.
 func appendPlaces(words []word, base uint32, separators, newlines []uint32) ([]uint32, []uint32) {
 	if !vectors || len(words) == 0 {
 		return appendPlacesPlain(words, base, separators, newlines)
@@ -34,11 +34,13 @@ func appendPlaces(words []word, base uint32, separators, newlines []uint32) ([]u
 //go:noescape
 func placesBMI(mask *uint64, n int, places *uint32, base uint32) int
 
-// tinyNumbers is tinyNumbersPlain, with vector instructions if the processor has them. It may then
-// leave the last cells, and overwrite values after the converted ones.
+// tinyNumbers is like tinyNumbersPlain, but uses vector instructions if the processor has them. In that case it
+// may leave the last cells unconverted, and overwrite values beyond the converted ones.
 func tinyNumbers(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
 	n := len(values) &^ 3
-	for n > 0 && int(ends[rows[n-1].first+1])+8 > len(text) { // earlier rows have earlier cells
+	// Drop the rows whose 8-byte load would pass the end of the text. Checking the last row is enough, because
+	// cells are in order.
+	for n > 0 && int(ends[rows[n-1].first+1])+8 > len(text) {
 		n -= 4
 	}
 	if !vectors || n == 0 {

@@ -5,7 +5,7 @@ import (
 	"errors"
 )
 
-// Fault is the error for a message that has a Message.Fault.
+// Fault is the error for a message whose Message.Fault is set.
 type Fault string
 
 func (f Fault) Error() string { return string(f) }
@@ -75,7 +75,8 @@ func (d *Decoder) addValues(block Block) (used int) {
 			break
 		}
 		used += rest[0].Bytes
-		if fault := rest[0].Fault; fault != "" { // the text may be binary, and end like a line
+		// Report the text untrimmed: it may be binary, and end in bytes that look like a line ending.
+		if fault := rest[0].Fault; fault != "" {
 			d.batch.Bad = append(d.batch.Bad, Bad{d.file.Name, block.OffsetOf(end), bytes.Clone(block.Text[end : used-1]), Fault(fault)})
 		} else {
 			d.reject(block, end, used, ErrNotOneRecord)
@@ -89,13 +90,13 @@ func (d *Decoder) isRecord(m *Message, text []byte) bool {
 	return m.Fault == "" && d.options.End(text[:m.Bytes], false) == m.Bytes
 }
 
-// messageCursor finds the messages at ascending places of a block.
+// messageCursor finds the messages of a block by offset. The offsets must be ascending.
 type messageCursor struct {
 	rest []Message
 	at   int64 // the place of rest[0]
 }
 
-// seek returns the messages from the one that holds a place.
+// seek returns the remaining messages, starting with the one that contains the given offset.
 func (c *messageCursor) seek(place int64) []Message {
 	for len(c.rest) > 0 && c.at+int64(c.rest[0].Bytes) <= place {
 		c.at, c.rest = c.at+int64(c.rest[0].Bytes), c.rest[1:]

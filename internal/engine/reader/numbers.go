@@ -24,9 +24,9 @@ var powersOfTen = func() (p [maxShortDigits + 1]uint64) {
 	return p
 }()
 
-// shortNumber reads the usual kind of number: up to 18 digits with an optional point, and without
-// a sign, an exponent or leading zeros. Its value is digits / 10^places. It may look at the
-// capacity of text beyond its length.
+// shortNumber parses the usual kind of number: up to 18 digits with an optional point, and without a sign, an
+// exponent or leading zeros. The number's value is digits / 10^places. shortNumber may read beyond len(text), up
+// to cap(text).
 func shortNumber(text []byte) (digits uint64, places int, ok bool) {
 	n := len(text)
 	if n == 0 || n > maxShortDigits || text[0] == '.' || text[n-1] == '.' || n > 1 && text[0] == '0' && text[1] != '.' {
@@ -61,10 +61,10 @@ func shortBits(text []byte, float bool) (value uint64, ok bool) {
 	return (digits ^ -minus) + minus, ok && places == 0
 }
 
-// The next three functions convert eight digits at once (SWAR). The bytes of x are digits' values
-// or point, the first in the lowest byte.
+// The next three functions convert eight digits at once (SWAR). Each byte of x holds the value of a digit, or the
+// constant `point`. The first character is in the lowest byte.
 
-// point is a decimal point among the values of digits.
+// point is the value that a decimal point has after digits are converted to their values.
 const point = '.' ^ '0'
 
 // cutPoint removes the first point, and returns how many digits follow it.
@@ -163,7 +163,8 @@ func (b *builder) appendExact(magnitude decimal128.Num, negative bool) bool {
 
 func (b *builder) appendFloat(text []byte, n numeral) bool {
 	size := 8 * b.width
-	if b.column.OfSchema { // the text of a schema's FLOAT has all digits of its DOUBLE
+	// Parse as a DOUBLE, because a schema's FLOAT is written with all digits of the equal DOUBLE.
+	if b.column.OfSchema {
 		size = 64
 	}
 	value, err := strconv.ParseFloat(asString(text), size)

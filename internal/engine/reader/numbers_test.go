@@ -29,7 +29,8 @@ var exactTypes = map[string]struct {
 	"DECIMAL(5,2)": {2, "-99999", "99999"}, "DECIMAL(38,20)": {20, "-" + strings.Repeat("9", 38), strings.Repeat("9", 38)},
 }
 
-// wantNumber returns what a type makes of a text, by math/big and strconv; "bad" if it doesn't fit.
+// wantNumber returns the expected value of a text in a type, computed with math/big and strconv. It returns "bad"
+// if the text doesn't fit.
 func wantNumber(typ, text string) string {
 	if text = strings.TrimSpace(text); !decimalNumber.MatchString(text) {
 		return "bad"

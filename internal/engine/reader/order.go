@@ -11,7 +11,7 @@ import (
 type dateOrder int8
 
 const (
-	// noOrder is that of a format that begins with the year, or has the month's name.
+	// noOrder applies to a format that begins with the year, or has the month's name.
 	noOrder    dateOrder = 0
 	dayFirst   dateOrder = 1
 	monthFirst           = -dayFirst
@@ -52,7 +52,7 @@ func (r *guessRules) having(order dateOrder) (types typeSet) {
 	return types
 }
 
-// tableOrder is the one order of day and month in a table.
+// tableOrder is the order of day and month that all columns of a table share.
 type tableOrder struct {
 	same, other typeSet // the formats with this order, and the formats with the opposite order
 	// shown means that the order is certain: the job's format or a column's values allow no other.
@@ -107,7 +107,7 @@ func hidesOrder(date []byte) bool {
 	return bytes.Equal(bytes.TrimLeft(first, "0"), bytes.TrimLeft(second, "0"))
 }
 
-// otherFormat returns a Misfit's Format for a value that the builder has refused.
+// otherFormat computes Misfit.Format for a value that the builder has refused.
 func (b *builder) otherFormat(value []byte) string {
 	if !b.column.OrderGuessed || b.kind != kindTime {
 		return ""

@@ -10,7 +10,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 )
 
-// Repeat returns a column whose rows all have one value, which is text that DuckDB casts to a type.
+// Repeat returns a column in which every row has the same value. The value is given as text that DuckDB would cast
+// to typ.
 func Repeat(text, typ string, rows int) (arrow.Array, error) {
 	b := newBuilder("", typ, &Column{}, &Options{Zone: time.UTC, Fallback: unescapeBlob})
 	for range rows {

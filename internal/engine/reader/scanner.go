@@ -13,7 +13,8 @@ type Block struct {
 	// Messages delimit the records and replace Offset, if the text comes from a topic.
 	Messages []Message
 
-	masks *masks // of Text, if the scanner had to make them; Decoder.Add takes them
+	// masks index Text, if the scanner had to compute them. Decoder.Add takes ownership of them.
+	masks *masks
 }
 
 // OffsetOf returns the place of Text[at] in the file; -1 if that is unknown.
@@ -59,8 +60,8 @@ func NewScanner(d *Dialect, in io.Reader, offset int64) *Scanner {
 	return &Scanner{dialect: d, in: in, rest: Block{Offset: offset}}
 }
 
-// Next reads the next block into buffer, or into a larger one if a record needs that. It
-// returns io.EOF after the last block, *TooLong, or the error of the underlying reader.
+// Next reads the next block into buffer, or into a larger buffer if a record needs that. The error is io.EOF after
+// the last block, a *TooLong, or an error of the underlying reader.
 func (s *Scanner) Next(buffer []byte) (Block, error) {
 	text := append(buffer[:0:len(buffer)], s.rest.Text...)
 	for {
@@ -69,7 +70,8 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 		if s.err != io.EOF {
 			size, _, m = s.dialect.whole(text, false)
 		}
-		// An unclosed quote is recognized only MaxRecord bytes later, so a record's end may take twice that much text.
+		// An unclosed quote is recognized only MaxRecord bytes later, so finding a record's end may take twice
+		// that much text.
 		endless := size == 0 && int64(len(text))/2 > s.dialect.MaxRecord+1
 		allowed := s.dialect.allowed(text[:size])
 		switch {

@@ -11,16 +11,16 @@ import (
 // firstWindow is how far Start first looks back from a cut, in bytes.
 const firstWindow = 4 << 10
 
-// Start returns the place of the first record that begins at cut or after it, or size if there
-// is none. Known is the start of an earlier record, such as the file's first. Reading the
+// Start returns the offset of the first record that begins at or after cut, or size if there
+// is none. The known argument is the start of an earlier record, such as the file's first. Reading the
 // whole file gives the same result, so the parts on both sides of a cut always agree.
 //
-// In CSV, a line may begin a record or lie inside quotes. Start follows both readings from a
-// line before the cut, and looks further back until they meet or one is impossible. It never
-// guesses. In a file without quotes, the proof reads MaxRecord bytes, or the text from known on
-// if that is less.
+// In CSV, a line may either begin a record or lie inside quotes. Start follows both interpretations from a
+// line before the cut, and looks further back until they agree or one of them is impossible. It never
+// guesses. In a file without quotes, this reads MaxRecord bytes, or the text after known
+// if that is shorter.
 //
-// The error is *TooLong or that of the file. JSON documents have no starts but the first.
+// The error is a *TooLong or an error of the file. In JSON documents, only the first record counts as a start.
 func (d *Dialect) Start(file io.ReaderAt, size, known, cut int64) (int64, error) {
 	s := seeker{d, file, size}
 	switch {
@@ -45,9 +45,11 @@ func (d *Dialect) Start(file io.ReaderAt, size, known, cut int64) (int64, error)
 		switch {
 		case err != nil:
 			return 0, err
-		case quote < 0 && searched == reach: // no quote could close a field that the line lies in
+		// No closing quote is within reach, so the line can't be inside a quoted field.
+		case quote < 0 && searched == reach:
 			return s.follow(s.from(line+1), line+1, cut)
-		case quote < 0: // reading from known costs less than searching on
+		// Reading from the known start costs less than searching further.
+		case quote < 0:
 			return s.follow(s.from(known), known, cut)
 		}
 		if start, proven, err := s.prove(line+1, quote, cut); proven || err != nil {
@@ -66,7 +68,7 @@ type seeker struct {
 
 func (s seeker) from(at int64) io.Reader { return io.NewSectionReader(s.file, at, s.size-at) }
 
-// unquotedStart is Start for text in which a line alone shows whether it begins a record.
+// unquotedStart is like Start, for text in which a line by itself shows whether it begins a record.
 func (s seeker) unquotedStart(cut int64) (int64, error) {
 	line, err := s.find(s.Newline(), cut-1, s.size)
 	switch {
@@ -79,13 +81,14 @@ func (s seeker) unquotedStart(cut int64) (int64, error) {
 	return s.follow(s.from(line), line, line+1)
 }
 
-// prove reads from a line's start twice: as if it were outside quotes, and inside. If both readings give the same
-// first record start at or after cut, it returns that. Quote is the offset of the first quote after the line's start.
+// prove reads from the start of a line twice: once assuming that it is outside quotes, and once inside. If both
+// readings give the same first record start at or after cut, it returns that start. The quote argument is the
+// offset of the first quote after the line's start.
 func (s seeker) prove(line, quote, cut int64) (start int64, proven bool, err error) {
 	if start, err = s.follow(s.from(line), line, cut); err == nil && start <= quote {
 		return 0, false, nil // the other reading is still inside quotes there
 	}
-	// An added quote puts the line inside quotes.
+	// Prepend a quote, so that the line is read as if it were inside quotes.
 	other, otherErr := s.follow(io.MultiReader(strings.NewReader(string([]byte{s.Quote})), s.from(line)), line-1, cut)
 	for _, err := range []error{err, otherErr} {
 		if _, long := errors.AsType[*TooLong](err); err != nil && !long {
@@ -95,8 +98,8 @@ func (s seeker) prove(line, quote, cut int64) (start int64, proven bool, err err
 	return start, err == nil && otherErr == nil && start == other, nil
 }
 
-// follow reads the records of a text that lies at a place, and returns the first start at or
-// after cut.
+// follow reads the records of a text that begins at offset `at`, and returns the first record start at or after
+// cut.
 func (s seeker) follow(text io.Reader, at, cut int64) (int64, error) {
 	buffer := seekBuffers.Get().(*[seekBytes]byte)
 	defer seekBuffers.Put(buffer)
@@ -135,7 +138,7 @@ func (s seeker) find(c byte, from, to int64) (int64, error) {
 	return -1, nil
 }
 
-// seekBytes is the most that is read at a time: it stays in the processor's cache.
+// seekBytes is how much is read at a time. This much fits in the processor's cache.
 const seekBytes = 256 << 10
 
 var seekBuffers = sync.Pool{New: func() any { return new([seekBytes]byte) }}

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// defaultDay is 1 January 1900 in days since 1970: the date of a format that has none.
+// defaultDay is the date used if a format has no date: 1 January 1900, in days since 1970.
 const defaultDay = -25567
 
 // CheckTimeFormat returns an error if a TimeFormat has a specifier that can't be read.
@@ -51,7 +51,8 @@ func parseFormatted(text []byte, format string) (moment, bool) {
 	return f.moment, ok && f.done()
 }
 
-// read follows a format until the text doesn't match, or to its end if all is set.
+// read matches the text against a format, and stops at the first mismatch. If `all` is set, it continues to the
+// end of the format regardless.
 func (f *formatted) read(format string, all bool) {
 	for i := 0; i < len(format) && (all || !f.failed); i++ {
 		switch c := format[i]; c {

@@ -45,7 +45,7 @@ func (b *builder) appendTime(text []byte) bool {
 		}
 		if zone := b.options.Zone; zone != nil && t.TimeZone != "" && !m.zoned {
 			m.offset = offsetIn(zone, m.seconds)
-		} else if zone != nil && t.TimeZone == "" && m.zoned { // SQL takes a TIMESTAMP for a time in the job's zone
+		} else if zone != nil && t.TimeZone == "" && m.zoned { // SQL reads a TIMESTAMP as a local time in the job's zone
 			_, offset := time.Unix(m.seconds-int64(m.offset), 0).In(zone).Zone()
 			m.offset -= int32(offset)
 		}
@@ -64,8 +64,8 @@ func (b *builder) mixesZones(m moment) bool {
 	return b.column.Guessed && m.infinite == 0 && m.zoned != (b.typ == TimestampTZ)
 }
 
-// appendTicks appends a moment, less its offset. As in DuckDB, types with microseconds drop finer digits.
-// Coarser types refuse them.
+// appendTicks appends a moment after subtracting its offset. As in DuckDB, types with microseconds drop finer
+// digits, while coarser types refuse them.
 func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 	seconds, nanos := m.seconds-int64(m.offset), int64(m.nanos)
 	var ticks int64
@@ -89,8 +89,8 @@ func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 	return true
 }
 
-// takeDroppedNanos returns a type in the builder that has dropped nanoseconds since the last call; "" if
-// there is none.
+// takeDroppedNanos returns the type of a part of the builder that has dropped nanoseconds since the last call, or
+// "" if there is none.
 func (b *builder) takeDroppedNanos() (typ string) {
 	if b.droppedNanos {
 		typ, b.droppedNanos = b.typ, false
@@ -200,13 +200,14 @@ func civilDays(year, month, day int) (days int64, ok bool) {
 		return 0, false
 	}
 	const cycles, cycleDays, before1970 = 250, 146097, 719468 // a cycle has 400 years
-	// Years begin in March here, so that a leap day is the last. The cycles make them positive.
+	// Years begin in March here, so that a leap day is the last day of its year. Adding the cycles makes the year
+	// positive.
 	y := uint32(year + 400*cycles + (month-3)>>8)
 	return int64(365*y+y/4-y/100+y/400) + int64(sinceMarch[month-1]) + int64(day-1) - cycles*cycleDays - before1970, true
 }
 
-// offsetIn returns a zone's offset at a wall-clock time. As in DuckDB, a time that occurs twice
-// is the later one, and a time that is skipped has the offset from before the change.
+// offsetIn returns a zone's offset at a wall-clock time. As in DuckDB, a time that occurs twice means its later
+// occurrence, and a skipped time gets the offset from before the change.
 func offsetIn(zone *time.Location, wall int64) int32 {
 	if zone == time.UTC {
 		return 0
@@ -221,7 +222,7 @@ func offsetIn(zone *time.Location, wall int64) int32 {
 	return int32(at(wall - daySeconds))
 }
 
-// timeText is the unread rest of a date or time. After a failure its methods return any value.
+// timeText is the unread rest of a date or time. After a failure, its methods return meaningless values.
 type timeText struct {
 	rest   []byte
 	failed bool
@@ -239,7 +240,7 @@ func (p *timeText) skip(c byte) bool {
 
 func (p *timeText) expect(c byte) { p.failed = !p.skip(c) || p.failed }
 
-// skipWord skips a word in any case.
+// skipWord skips a word, ignoring case.
 func (p *timeText) skipWord(word string) bool {
 	if len(p.rest) < len(word) || !sqlname.Equal(asString(p.rest[:len(word)]), word) {
 		return false
@@ -248,7 +249,7 @@ func (p *timeText) skipWord(word string) bool {
 	return true
 }
 
-// number reads a number of fewest to most digits, with a value up to limit.
+// number reads a number that has between `fewest` and `most` digits, and is at most limit.
 func (p *timeText) number(fewest, most, limit int) (value int) {
 	n := 0
 	for ; n < min(most, len(p.rest)) && p.rest[n]-'0' <= 9; n++ {
@@ -258,7 +259,7 @@ func (p *timeText) number(fewest, most, limit int) (value int) {
 	return value
 }
 
-// fraction reads up to most digits after a point, as nanoseconds.
+// fraction reads up to `most` digits after a point, as nanoseconds.
 func (p *timeText) fraction(most int) int32 {
 	before := len(p.rest)
 	digits := p.number(1, most, math.MaxInt32)
@@ -321,7 +322,7 @@ func (p *timeText) offset() int32 {
 // zones caches *time.Location by name.
 var zones sync.Map
 
-// zone reads UTC, GMT or a name such as Europe/Vienna. Abbreviations such as CST are ambiguous.
+// zone reads UTC, GMT or a name such as Europe/Vienna. It refuses abbreviations such as CST, which are ambiguous.
 func (p *timeText) zone() *time.Location {
 	if p.failed || p.skipWord("UTC") || p.skipWord("GMT") {
 		return time.UTC
@@ -332,7 +333,7 @@ func (p *timeText) zone() *time.Location {
 	if zone, ok := zones.Load(name); ok {
 		return zone.(*time.Location)
 	}
-	// Other spellings of a zone's path would let the cache grow without limit.
+	// Refuse alternative spellings of a zone's path, which would let the cache grow without limit.
 	if strings.Contains(name, "/") && !strings.Contains(name, "//") && !strings.Contains(name, ".") {
 		if zone, err := time.LoadLocation(name); err == nil {
 			zones.Store(name, zone)

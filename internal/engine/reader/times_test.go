@@ -90,7 +90,7 @@ func TestTimeRules(t *testing.T) {
 	}
 }
 
-// Package time writes random moments and decides which damaged texts are valid.
+// The test uses package time to write random moments, and to decide which damaged texts are valid.
 func TestTimesAsPackageTime(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for _, c := range []struct{ typ, format, layout string }{

@@ -11,7 +11,7 @@ import (
 // markKey is the key of a mark in a field's metadata.
 const markKey = "millrace.type"
 
-// Mark returns the metadata of an Arrow field whose values have a type of DuckDB that Arrow lacks.
+// Mark returns the metadata for an Arrow field whose values have a DuckDB type that Arrow lacks.
 func Mark(typ string) arrow.Metadata { return arrow.NewMetadata([]string{markKey}, []string{typ}) }
 
 // MarkOf returns the type in a field's mark; "" if it has none.
@@ -79,12 +79,12 @@ type Nested struct {
 	Kind string
 	// Size is the text between a list's brackets.
 	Size string
-	// Labels have the text before each of the Types: in a STRUCT, a field's name and a space.
+	// Labels holds the text before each of the Types. In a STRUCT, that is the field's name and a space.
 	Labels, Types []string
 }
 
-// MapType replaces each type in t that is no list, struct or map. A struct's field without a name
-// keeps none, so no cast can spell such a type.
+// MapType applies change to each type in t that is not a list, struct or map. An unnamed struct field stays
+// unnamed, so a type with such a field can't be used in a cast.
 func MapType(t string, change func(string) string) string {
 	n := ParseNested(t)
 	if n.Kind == "" {
@@ -144,7 +144,7 @@ func SplitTypes(list string) ([]string, bool) {
 		switch c := list[i]; {
 		case quoted != 0:
 			if c == quoted {
-				quoted = 0 // a doubled quote opens again at once
+				quoted = 0 // a doubled quote reopens immediately
 			}
 		case c == '"' || c == '\'':
 			quoted = c

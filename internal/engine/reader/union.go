@@ -40,8 +40,8 @@ func Unquote(value string) string {
 	return string(text)
 }
 
-// IsJSONNumber reports whether a field of CSV is a number that JSON can hold in the same spelling. Codes such
-// as 007 and 12e3 are none.
+// IsJSONNumber reports whether a CSV field is a number that can be written to JSON with the same spelling. Codes
+// such as 007 and 12e3 don't count as numbers.
 func IsJSONNumber(field string) bool {
 	p := jsonParser{text: []byte(field)}
 	if field == "" || field[len(field)-1]-'0' > 9 || p.skip(0) != len(field) {
@@ -51,13 +51,13 @@ func IsJSONNumber(field string) bool {
 	return types != 0
 }
 
-// fieldRules leave out the types that would respell a word, such as yes, or 1:30.
+// fieldRules exclude the types that would change the spelling of a value such as yes or 1:30.
 var fieldRules = guessRules{never: asBoolean | asTime, dialect: Dialect{Format: CSV}}
 
 // Union finds the type of a column whose values are fields of CSV, values of JSON, or both.
 type Union struct {
 	json      jsonDetector
-	text      guess // of all values
+	text      guess // the guess over all values
 	hasFields bool
 }
 
@@ -78,7 +78,7 @@ func (u *Union) addText(text string) {
 	u.text.add([]byte(text))
 }
 
-// Doubt returns the doubt about the type of fields of CSV.
+// Doubt returns any doubt about the type that was guessed from the CSV fields.
 func (u *Union) Doubt() Doubt {
 	if !u.hasFields {
 		return Doubt{}

@@ -5,11 +5,11 @@ import (
 	"strings"
 )
 
-// Ignored is a JSON field that no column takes, and that Options.NotesUnknown reports.
+// Ignored is a JSON field that matches no column, and is reported because Options.NotesUnknown is set.
 type Ignored struct {
-	// Path is the field's key, after its column's name and a dot if it is nested.
+	// Path is the field's key. For a nested field, it is prefixed with the column's name and a dot.
 	Path string
-	// Column and Type are the declaration that reads the field.
+	// Column and Type are the declaration that would read the field.
 	Column, Type string
 }
 
@@ -19,7 +19,8 @@ const (
 	maxIgnoredKey = 256
 )
 
-// skipUnknown skips the value of an unknown field, and reports the field at its first value that has a type.
+// skipUnknown skips the value of an unknown field. It reports the field when it first sees a value that shows the
+// field's type.
 func (s *jsonState) skipUnknown(o *jsonObject, step *jsonStep, at int) (end int) {
 	if end = s.skip(at); end == failed {
 		return failed

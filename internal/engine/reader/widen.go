@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// longDecimal holds fractions beside integers that are too long for a DOUBLE.
+// longDecimal is the type for a column that has both fractions and integers that are too long for a DOUBLE.
 const longDecimal = "DECIMAL(38,18)"
 
 // widerTypes lists the types that a guessed type may become, the preferred one first.
@@ -17,9 +17,9 @@ var widerTypes = map[string][]string{
 	"DATE":    {"TIMESTAMP"},
 }
 
-// Widen returns a type for the values of both a and b, or "" if there is none. The result is
-// text only where a or b is. It consists of parts of a and of this package's own names, so b
-// needs no trust.
+// Widen returns a type that holds the values of both a and b, or "" if there is none. A part of the result is text
+// only if it is text in a or b. The result is built only from parts of a and from this package's own type names,
+// so b may be untrusted.
 func Widen(a, b string) string {
 	switch {
 	case a == b:
@@ -46,8 +46,8 @@ func Widen(a, b string) string {
 	return x.String()
 }
 
-// Unite returns a type for the values of two guessed types; the later one if there is none. Structs get
-// the fields of both.
+// Unite returns a type that holds the values of two guessed types. If there is no such type, it returns `later`. A
+// united struct has the fields of both.
 func Unite(earlier, later string) string {
 	a, b := ParseNested(earlier), ParseNested(later)
 	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {

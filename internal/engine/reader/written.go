@@ -8,16 +8,16 @@ import (
 	"strings"
 )
 
-// This file decides which texts a guess takes for numbers. A text is a number if it is written as
-// programs write numbers, and if its type keeps it apart from the column's other texts:
+// This file decides which texts a guess treats as numbers. A text is a number if it is written the way
+// programs write numbers, and if it stays distinct from the column's other texts after conversion:
 //
 //   - Codes are text: 01220, +4930, 12e3 (isCode).
 //   - Numbers that a DOUBLE would change are text (isRounded).
-//   - nan, inf and 1e5 are numbers only beside other numbers (mayBeName).
-//   - Versions are text: 1.10 beside 1.1 (decimals).
+//   - nan, inf and 1e5 are numbers only if the column has other numbers (mayBeName).
+//   - Versions are text: 1.10 in a column with 1.1 (decimals).
 //
-// The guess applies these rules to the sample, and a guessed column to each later value. JSON says
-// itself which values are numbers, so only isRounded applies to it.
+// The guess applies these rules to the sample, and a guessed column applies them to each later value. JSON's
+// syntax already says which values are numbers, so only isRounded applies to JSON.
 
 // isCode reports whether a numeral has zeros or a plus in front, like a postal code or a phone
 // number, or has an exponent that no program would write, like 12e3.
@@ -45,14 +45,15 @@ func mayBeName(number []byte) bool {
 const (
 	// exactDigits is how many digits a DOUBLE always keeps.
 	exactDigits = 15
-	// printedDigits is how many digits programs print of a DOUBLE. They differ in the last one.
+	// printedDigits is how many digits programs print for a DOUBLE. Programs may disagree on the last digit.
 	printedDigits = 17
-	// longWhole is the number of digits before the point from which a DOUBLE may lose a cent.
+	// longWhole is the number of digits before the point at which a DOUBLE may be off by a cent.
 	longWhole = 14
 )
 
-// isRounded reports whether value, the DOUBLE next to a numeral, has lost some of its digits. Programs
-// write a DOUBLE with its exact digits, or with the fewest that identify it and then zeros.
+// isRounded reports whether value, the DOUBLE nearest to the numeral, has lost some of the numeral's digits.
+// Programs write a DOUBLE either with its exact digits, or with the fewest digits that identify it, followed by
+// zeros.
 func (n numeral) isRounded(value float64) bool {
 	limit := printedDigits
 	if len(n.whole) >= longWhole {
@@ -80,8 +81,8 @@ func (n numeral) isRounded(value float64) bool {
 	return value == 0 || len(significant) > limit && significant != printed(-1) && significant != printed(len(digits)-1)
 }
 
-// hasDigitsOf is a fast test for whether a numeral has the exact digits of a DOUBLE, as numpy writes them. It may miss
-// some. The full test prints the DOUBLE, which takes ten times as long as parsing it.
+// hasDigitsOf is a fast test for whether a numeral has the exact digits of a DOUBLE, as numpy writes them. It may
+// return false negatives. The full test prints the DOUBLE, which takes ten times as long as parsing it.
 func (n numeral) hasDigitsOf(value float64) bool {
 	const exactPowers = 22 // a DOUBLE holds the powers of ten up to this one
 	places := len(n.fraction) - n.exponent
@@ -100,7 +101,7 @@ const mostDecimals = 1000
 
 // decimals collects the numbers with a point in a column, to tell versions from amounts.
 type decimals struct {
-	texts  []string        // each once
+	texts  []string        // without duplicates
 	known  map[uint64]bool // the digits and places of texts
 	amount bool            // a value is written unlike a version: -1.5, 2.05, 2.00 or 1.5e3
 	added  int
@@ -111,7 +112,7 @@ func (d *decimals) done() bool {
 	return len(d.texts) > mostDecimals || d.amount && d.added > mostDecimals
 }
 
-// add adds a number that is not an integer. Digits and places are the result of shortNumber, or 0.
+// add adds a number that is not an integer. The digits and places arguments are the results of shortNumber, or 0.
 func (d *decimals) add(text []byte, digits uint64, places int) {
 	if d.added++; places == 0 || text[0] == '-' {
 		d.amount = true
@@ -124,10 +125,10 @@ func (d *decimals) add(text []byte, digits uint64, places int) {
 	}
 }
 
-// mayBeVersions reports whether all the numbers are written as versions are.
+// mayBeVersions reports whether all the numbers are written like version numbers.
 func (d *decimals) mayBeVersions() bool { return !d.amount && !d.done() }
 
-// twins returns two texts that are one number, such as 1.1 and 1.10; nil if there are none.
+// twins returns two different texts for the same number, such as 1.1 and 1.10, or nil if there are none.
 func (d *decimals) twins() []string {
 	first := map[string]string{}
 	for _, text := range d.texts {
@@ -158,11 +159,11 @@ func (d *decimals) tenth() []string {
 	return nil
 }
 
-// mostMinor is the highest number after the point in a series of versions. Prices and measurements spread further.
+// mostMinor is the highest minor number in a series of versions. Prices and measurements usually go higher.
 const mostMinor = 39
 
-// series looks for a text such as 3.10 together with another that suggests versions: the next one (3.11), or one with
-// fewer places (2.7). It returns both, or nil.
+// series looks for a text such as 3.10 and a second text that suggests versions: the next version (3.11), or a
+// number with fewer decimal places (2.7). It returns both texts, or nil.
 func (d *decimals) series() []string {
 	minorOf := func(text string) string { return text[strings.IndexByte(text, '.')+1:] }
 	isHigh := func(text string) bool { n, err := strconv.Atoi(minorOf(text)); return err != nil || n > mostMinor }
@@ -186,7 +187,8 @@ func losesZero(text string) bool {
 	return strings.HasSuffix(text, "0") && !strings.HasSuffix(text, ".0")
 }
 
-// doubtByName returns a doubt if the name of a DOUBLE column says that it has versions, and one would change.
+// doubtByName returns a doubt if a DOUBLE column's name suggests that it holds versions, and converting would
+// change one of its values.
 func (d *decimals) doubtByName(column string) Doubt {
 	name := strings.ToLower(column)
 	isNamed := name == "ver" || name == "release" || strings.HasSuffix(name, "version") && !strings.HasSuffix(name, "conversion")
@@ -198,8 +200,10 @@ func (d *decimals) doubtByName(column string) Doubt {
 
 // versions finds later values that spell a number of Column.Versions differently, such as 1.10 for 1.1.
 type versions struct {
-	written map[string]string // the sample's spelling of each number, by that text without trailing zeros
-	// tails marks the last two bytes that another spelling can have. Most values fail this test, and need no lookup.
+	// written maps a number's text without trailing zeros to the number's spelling in the sample.
+	written map[string]string
+	// tails marks the two-byte endings that a different spelling can have. Most values fail this test, so they
+	// need no map lookup.
 	tails [256]bool
 }
 
@@ -221,7 +225,7 @@ func newVersions(list string) *versions {
 	return v
 }
 
-// hasTwin reports whether the sample has a value's number in another text.
+// hasTwin reports whether the sample has the same number as value, but spelled differently.
 func (v *versions) hasTwin(value []byte) bool {
 	text := strings.TrimSpace(asString(value))
 	if len(text) < len("1.1") || !v.tails[tail(text)] {

@@ -9,7 +9,8 @@ import (
 	"testing"
 )
 
-// A long decimal is a DOUBLE if it is the DOUBLE's exact value, rounded to its digits, by math/big.
+// A long decimal is guessed as a DOUBLE if it equals a DOUBLE's exact value, rounded to the decimal's digits.
+// math/big is the reference.
 func TestLongDecimals(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
 	for range 3000 {
@@ -27,7 +28,7 @@ func TestLongDecimals(t *testing.T) {
 	}
 }
 
-// A value has the same effect in the sample and after it.
+// A value has the same effect on the type whether it is in the sample or comes later.
 func TestLaterValuesFollowTheRuleOfTheSample(t *testing.T) {
 	for _, sample := range []string{"1|2", "1.1|2.5", "1.10|2.50", "1.50|2.00", "nan", "2026-01-02", "2026-01-02 10:00:00", "2026-01-02T10:00:00Z"} {
 		values := "7|007|12e3|1.5e-3|1e-05|1e5|1.1|1.10|1.100| 2.50|3.10|inf|0.12345678901234567890|1e-400"
@@ -43,7 +44,8 @@ func TestLaterValuesFollowTheRuleOfTheSample(t *testing.T) {
 			if bad := decoder.Take().Bad; len(bad) > 0 {
 				got = bad[0].Err.(Misfits)[0].Wider
 			}
-			// The restart of an empty column reads its values again, and widens further.
+			// An empty column may stop at BIGINT here. The restart reads its values again, and widens the type
+			// further.
 			if got != want && !(guessed.Empty && got == "BIGINT") {
 				t.Errorf("%q after %s gives %s, but %s in the sample", value, sample, got, want)
 			}

@@ -18,7 +18,7 @@ type rawFile struct {
 	path string
 }
 
-// openFile opens a file for reading. A pipe opens at once, and fails at the first read.
+// openFile opens a file for reading. Opening a pipe doesn't block, and the first read fails.
 func openFile(path string) (File, error) {
 	for {
 		fd, err := syscall.Open(path, syscall.O_RDONLY|syscall.O_CLOEXEC|syscall.O_NONBLOCK, 0)

@@ -9,8 +9,9 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// CheckParents fails if `..` follows a symbolic link in a path of this machine, or in the working directory
-// before it. Millrace shortens link/../x to x, whereas the system goes up from the link's target.
+// CheckParents fails if `..` follows a symbolic link in a local path. A relative path is checked together with the
+// working directory. Such a path is ambiguous: Millrace shortens link/../x to x, whereas the system goes up from
+// the link's target.
 func CheckParents(path string) error {
 	last := strings.LastIndex("/"+path+"/", "/../")
 	if last < 0 || location.IsURL(path) {
@@ -19,7 +20,7 @@ func CheckParents(path string) error {
 	parent := path[:last+len("..")]
 	meant, err := os.Stat(parent)
 	if err != nil {
-		return nil // it is a pattern, or missing
+		return nil // the path is a pattern, or doesn't exist
 	}
 	shortened, _ := filepath.Abs(parent)
 	if found, err := os.Stat(shortened); err == nil && os.SameFile(meant, found) {

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// A pipe in the place of a file holds up nobody who opens it.
+// Opening a named pipe instead of a file must not block.
 func TestPipes(t *testing.T) {
 	base, r := world(t)
 	path := filepath.Join(base, "root/pipe")

@@ -90,8 +90,8 @@ func open(openFile func(string, int, fs.FileMode) (*os.File, error), name string
 	return file, nil
 }
 
-// reach calls do on a path within its root. It first tries the path as written, which works unless
-// a link leaves that root. Then it resolves the links, which may lead to another root.
+// reach calls `do` on a path within its root. It first tries the path as written, which works unless a link leaves
+// that root. If that fails, it resolves the links, which may lead to another root.
 func reach[T any](r *Roots, path string, do func(*os.Root, string) (T, error)) (T, error) {
 	if at, ok := r.lexically(path); ok {
 		if done, err := do(at.dir, at.rel); err == nil {

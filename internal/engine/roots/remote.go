@@ -43,8 +43,8 @@ func (r *Roots) openRemote(given string) (remote, error) {
 	return remote{url, client, readOnly || l.IsWeb()}, err
 }
 
-// Probe sends a request to each root in a bucket, and calls failed for the roots that can't be listed. The calls
-// may be concurrent. A web server has no request that must succeed.
+// Probe sends a request to each root in a bucket, and calls `failed` for the roots that can't be listed. The calls
+// may be concurrent. Roots on web servers are skipped, because no request to them is guaranteed to succeed.
 func (r *Roots) Probe(ctx context.Context, failed func(root string, err error)) {
 	var probes sync.WaitGroup
 	for _, m := range r.remotes {
@@ -103,8 +103,8 @@ func (r *Roots) checkRemote(root *remote, url string) error {
 	return nil
 }
 
-// HideStore takes a store in a bucket out of the roots, for good. A worker learns the store's URL only from its
-// coordinator. Local stores are ignored.
+// HideStore permanently excludes a store in a bucket from the roots. It is a separate call because a worker learns
+// the store's URL only from its coordinator. Local stores are ignored.
 func (r *Roots) HideStore(url string) {
 	url, _, _ = strings.Cut(url, "?")
 	if r != nil && location.IsURL(url) {
@@ -113,7 +113,8 @@ func (r *Roots) HideStore(url string) {
 }
 
 func (r *Roots) inStore(l location.Location) bool {
-	sameName := func(a, b string) bool { return strings.TrimRight(a, ".") == strings.TrimRight(b, ".") } // as on Azure
+	// Ignore trailing dots, as Azure does.
+	sameName := func(a, b string) bool { return strings.TrimRight(a, ".") == strings.TrimRight(b, ".") }
 	for key := range r.stores.Range {
 		store := key.(location.Location)
 		if store.WithKey("") != l.WithKey("") {
@@ -166,7 +167,7 @@ func (r *Roots) bucket(url string, write bool) (b bucket.Bucket, key string, err
 	return confined{r, root}, l.Key, nil
 }
 
-// ownBuckets holds the clients of nil Roots, by the bucket's URL.
+// ownBuckets caches the bucket clients that a nil Roots uses, by the bucket's URL.
 var ownBuckets sync.Map
 
 func ownBucket(l location.Location) (bucket.Bucket, error) {
@@ -204,10 +205,11 @@ func (c confined) checkWritable(keys ...string) error {
 	return nil
 }
 
-// List leaves out the store.
+// List implements bucket.Bucket. It omits the store's objects.
 func (c confined) List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[bucket.Object, error] {
 	return func(yield func(bucket.Object, error) bool) {
-		if err := c.check(prefix + "*"); err != nil { // the prefix `data` would list `data2`
+		// Check a key that extends the prefix, because the prefix `data` would also list `data2`.
+		if err := c.check(prefix + "*"); err != nil {
 			yield(bucket.Object{}, err)
 			return
 		}

@@ -1,4 +1,4 @@
-// Package roots confines a worker's access to users' files to its data roots. Neither `..` nor a
+// Package roots confines a worker's access to users' files to the worker's data roots. Neither `..` nor a
 // symbolic link can escape the roots, even if the link is swapped concurrently. The package doesn't
 // decide which files a job reads or writes.
 //
@@ -6,8 +6,8 @@
 // opens files by path, such as the SQL engine, gets a path without links. Only that engine's own
 // allowlist guards the gap between the check and the open.
 //
-// A root may also be a folder in a bucket or on a web server. Bucket and WritableBucket reach those, and
-// Check and CheckWritable take their URLs. All other methods are for local paths.
+// A root may also be a folder in a bucket or on a web server. Bucket and WritableBucket access such roots,
+// and Check and CheckWritable accept their URLs. All other methods are for local paths.
 package roots
 
 import (
@@ -32,7 +32,7 @@ type Roots struct {
 	folders []folder
 	remotes []remote
 	origin  Origin   // nil except on a host of `run --ssh`
-	stores  sync.Map // the set of location.Location that HideStore got
+	stores  sync.Map // the set of location.Location values passed to HideStore
 }
 
 // folder is one of the roots.
@@ -79,7 +79,8 @@ func Open(folders []string) (*Roots, error) {
 		faults = append(faults, err)
 	}
 	for _, f := range r.folders {
-		// A job could rename the folders above it, or swap in a link to it.
+		// Refuse a read-only root inside a writable one. A job could rename the folders above it, or swap in a
+		// link to it.
 		if at, _ := r.below(f.real); f.readOnly && !at.readOnly {
 			faults = append(faults, readOnlyInside(f.given, at.given))
 		} else if err := r.CheckFixed(f.given); err != nil {
@@ -113,8 +114,8 @@ func readOnlyInside(inner, outer string) error {
 		"make the outer root read-only, and name the writable folders in it (--data-root)", inner, outer)
 }
 
-// CheckFixed refuses a path of the worker's settings that passes through a writable root. A job
-// could replace it with a link to any folder, which the worker would serve after a restart.
+// CheckFixed refuses a path from the worker's settings if it passes through a writable root. A job could replace
+// that path with a link to any folder, which the worker would serve after a restart.
 func (r *Roots) CheckFixed(path string) error {
 	if r.Plain() {
 		return nil
@@ -145,7 +146,7 @@ func (r *Roots) CheckFixed(path string) error {
 	return nil
 }
 
-// CheckUnwritable is CheckFixed for a path and its content.
+// CheckUnwritable is like CheckFixed, but also refuses a path whose content a job could change.
 func (r *Roots) CheckUnwritable(path string) error { return r.CheckFixed(filepath.Join(path, "*")) }
 
 func openFolder(given string) (folder, error) {
@@ -287,7 +288,7 @@ func (r *Roots) find(path string) (place, error) {
 	for missing(err) && there != "/" {
 		if info, failed := os.Lstat(there); failed == nil && info.Mode()&fs.ModeSymlink != 0 {
 			return place{}, r.outside(path, "passes through a link that leads to nothing, or out of the folders that this worker serves")
-		} else if failed != nil { // otherwise the path was just created: try it again
+		} else if failed != nil { // missing, so go up; if Lstat succeeded, the path was just created, so retry it
 			there, rest = filepath.Dir(there), filepath.Join(filepath.Base(there), rest)
 		}
 		real, err = filepath.EvalSymlinks(there)

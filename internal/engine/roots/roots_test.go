@@ -104,7 +104,7 @@ func TestWhatIsNotServed(t *testing.T) {
 	}
 }
 
-// everything that can be done with a path and follows links.
+// everything returns all operations that take a path and follow links.
 func everything(r *Roots) map[string]func(string) error {
 	return map[string]func(string) error{
 		"open":     func(p string) error { f, err := r.Open(p); f.Close(); return err },
@@ -167,7 +167,7 @@ func TestWriting(t *testing.T) {
 	if err := r.Rename(base+"/alias/a.csv", base+"/secret/a.csv"); err == nil {
 		t.Error("a file was moved out")
 	}
-	// A link is removed and renamed itself, never what it leads to.
+	// Removing or renaming a link affects the link itself, never its target.
 	if info, err := r.Lstat(base + "/alias/key"); err != nil || info.Mode()&fs.ModeSymlink == 0 {
 		t.Error(info, err)
 	}
@@ -184,8 +184,8 @@ func TestWriting(t *testing.T) {
 	}
 }
 
-// Whoever may write below a root swaps a folder for a link while files are read
-// and written: nothing outside is ever touched.
+// An attacker with write access below a root swaps a folder for a link while files are read and written. No file
+// outside the root may be touched.
 func TestSwapping(t *testing.T) {
 	base, r := world(t)
 	swap := base + "/root/swap"

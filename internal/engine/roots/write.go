@@ -20,7 +20,7 @@ func (r *Roots) CheckWritable(path string) error {
 	return err
 }
 
-// findWritable is find for a path that will be changed.
+// findWritable is like find, for a path that will be modified.
 func (r *Roots) findWritable(path string) (place, error) {
 	at, err := r.find(path)
 	if err == nil && at.readOnly {

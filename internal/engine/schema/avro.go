@@ -45,15 +45,15 @@ func Avro(text string, references []Source) (*Schema, error) {
 	return s, nil
 }
 
-// essential returns a schema without the attributes that decoding doesn't need. Registries accept wrong ones, such as
-// the default null for a string, and the library would refuse the schema.
+// essential strips the attributes that decoding doesn't need from a schema. Registries accept invalid attributes,
+// such as a null default for a string, which would make the Avro library refuse the schema.
 func essential(text string) string {
 	var root any
 	if json.Unmarshal([]byte(text), &root) != nil {
-		return text // the library says what is wrong
+		return text // the Avro library reports the syntax error
 	}
 	dropAttributes(root)
-	short, _ := json.Marshal(root) // it came from JSON
+	short, _ := json.Marshal(root) // can't fail: root was parsed from JSON
 	return string(short)
 }
 
@@ -68,7 +68,7 @@ func dropAttributes(node any) {
 		if n["logicalType"] == "decimal" && !isDecimal(n) {
 			unneeded = append(unneeded, "logicalType", "precision", "scale")
 		}
-		if n["type"] == "record" && n["name"] == "" { // as Polars writes it
+		if n["type"] == "record" && n["name"] == "" { // Polars writes records with an empty name
 			n["name"] = "unnamed"
 		}
 		for _, key := range unneeded {
@@ -120,7 +120,7 @@ func avroFields(typ any) (fields []field) {
 	return slices.Concat(fields, avroFields(n["items"]), avroFields(n["values"]))
 }
 
-// avroKind says how a value is encoded, and which text it gets.
+// avroKind says how a value is encoded in Avro and how it is converted to JSON.
 type avroKind uint8
 
 const (
@@ -148,18 +148,18 @@ const (
 // avroType is a compiled type.
 type avroType struct {
 	kind avroKind
-	name string // as the branch of a union
-	sql  string // the type of a value that is not nested
+	name string // the type's name when it is a branch of a union
+	sql  string // the SQL type; empty for nested types
 
 	isFixed bool
-	size    int   // of a fixed, in bytes
+	size    int   // the size of a fixed type, in bytes
 	scale   int64 // of a decimal
-	tick    int64 // of a time or a timestamp, in nanoseconds
+	tick    int64 // the unit of a time or timestamp, in nanoseconds
 	zoned   bool
 
 	parts []*avroType // a record's fields, a union's branches, or the one type of an array's or a map's values
-	names []string    // of the parts; none in a union that is only an optional value
-	// texts are an enum's symbols as JSON, or the JSON before each named part.
+	names []string    // the parts' names; nil for a union of null and one other type
+	// texts holds an enum's symbols as JSON strings, or the JSON text that precedes each named part.
 	texts []string
 }
 
@@ -195,7 +195,7 @@ type avroCompiler struct {
 	err   error
 }
 
-// compile compiles a type that stands in a namespace.
+// compile compiles a type that appears in the given namespace.
 func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 	t := &avroType{name: n.Type}
 	if slices.Contains([]string{"record", "error", "enum", "fixed"}, n.Type) {
@@ -245,8 +245,8 @@ func (t *avroType) addName(name string, opensObject bool) {
 	t.names, t.texts = append(t.names, name), append(t.texts, before+string(format.AppendJSONString(nil, name))+":")
 }
 
-// nameBranches makes a union of several kinds of values a record that has a field for each. A field's name includes
-// its type's namespace only if it has to.
+// nameBranches names the branches of a union with several non-null types, so that the union becomes a record with
+// one field per branch. A name includes its namespace only if the short name is ambiguous.
 func (t *avroType) nameBranches() {
 	uses, values := map[string]int{}, 0
 	for _, branch := range t.parts {
@@ -278,7 +278,8 @@ func (t *avroType) setPrimitive(n *avro.SchemaNode) {
 	*t = row
 }
 
-// sqlType returns the type of a value inside others. A record within itself is JSON.
+// sqlType returns the SQL type of t. The slice outer lists the enclosing types. A recursive reference gets the
+// type JSON.
 func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
 	if c.types++; c.tooLarge() {
 		c.err = errTooManyTypes

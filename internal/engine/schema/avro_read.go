@@ -13,7 +13,8 @@ import (
 
 var errShort = errors.New("it ends too early")
 
-// avroDecoder converts one value to JSON. After an error it has no data, so that it ends quickly.
+// avroDecoder converts one value to JSON. After an error it drops the remaining data, so that decoding ends
+// quickly.
 type avroDecoder struct {
 	to, data     []byte
 	limit, depth int
@@ -37,7 +38,7 @@ func (d *avroDecoder) long() int64 {
 	return v
 }
 
-// take reads n bytes; none if there are fewer.
+// take reads n bytes. It returns no bytes if fewer than n remain.
 func (d *avroDecoder) take(n int64) (taken []byte) {
 	if uint64(n) > uint64(len(d.data)) {
 		d.check(errShort)
@@ -47,7 +48,7 @@ func (d *avroDecoder) take(n int64) (taken []byte) {
 	return taken
 }
 
-// index reads a number below n; -1 after an error.
+// index reads a number below n. It returns -1 after an error.
 func (d *avroDecoder) index(n int) int64 {
 	i := d.long()
 	if uint64(i) >= uint64(n) {
@@ -59,7 +60,7 @@ func (d *avroDecoder) index(n int) int64 {
 	return i
 }
 
-// bytes reads the content of a fixed, of bytes or of a string.
+// bytes reads the content of a value whose Avro type is fixed, bytes or string.
 func (d *avroDecoder) bytes(t *avroType) []byte {
 	if t.isFixed {
 		return d.take(int64(t.size))
@@ -126,7 +127,8 @@ func (d *avroDecoder) union(t *avroType) {
 	}
 }
 
-// mayGoOn checks the limits. Values may take no bytes, so the end of the data doesn't stop a loop.
+// mayGoOn reports whether decoding is still within its limits. Some values take zero bytes, so running out of data
+// is not enough to stop a loop.
 func (d *avroDecoder) mayGoOn() bool {
 	if len(d.to) > d.limit {
 		d.check(ErrTooLong)
@@ -172,7 +174,7 @@ func (d *avroDecoder) items(t *avroType, brackets string) {
 	d.to = append(d.to, brackets[1])
 }
 
-// logical converts a value of a logical type. The reader refuses years that SQL lacks.
+// logical converts a value of a logical type. Years outside SQL's range are refused later, by package reader.
 func (d *avroDecoder) logical(t *avroType) {
 	const day = 24 * time.Hour
 	var err error

@@ -24,10 +24,10 @@ type AvroWriter struct {
 	Schema string
 
 	write avroEncoder
-	err   error // of the schema, and then of the current row
+	err   error // the schema's error at first, later the current row's
 }
 
-// avroEncoder appends a row of a column.
+// avroEncoder appends the encoding of one row's value in a column.
 type avroEncoder func(to []byte, row int) []byte
 
 // object is a JSON object in a schema.
@@ -40,7 +40,7 @@ func NewAvroWriter(name string, batch arrow.RecordBatch) (*AvroWriter, error) {
 		fields[i].Name = distinct
 	}
 	typ, write := w.record("millrace."+avroName(name), fields, batch.Column)
-	text, _ := json.Marshal(typ) // it has only maps, lists, strings and integers
+	text, _ := json.Marshal(typ) // can't fail: typ has only maps, lists, strings and integers
 	w.Schema, w.write = string(text), write
 	return w, w.err
 }
@@ -52,7 +52,7 @@ func (w *AvroWriter) Append(to []byte, row int) ([]byte, error) {
 	return to, w.err
 }
 
-// CheckAvroName fails unless a field can have a name.
+// CheckAvroName returns an error if name is not a valid name for an Avro field.
 func CheckAvroName(name string) error {
 	if avroName(name) != name {
 		return fmt.Errorf("a field of Avro can't be named %.100q: rename it with AS, with only ASCII letters, digits and _", name)
@@ -103,7 +103,8 @@ func (w *AvroWriter) optional(name string, f arrow.Field, column arrow.Array) (a
 	}
 }
 
-// required is optional for values that are not NULL. Types that Avro lacks are written as their text.
+// required returns the Avro type and the encoder for a column's non-NULL values. Types that Avro lacks are written
+// as text.
 func (w *AvroWriter) required(name string, f arrow.Field, column arrow.Array) (any, avroEncoder) {
 	if typ, encode := avroNumbers(column); encode != nil {
 		return typ, encode
@@ -159,7 +160,7 @@ func avroItems(list array.ListLike, item avroEncoder) avroEncoder {
 	}
 }
 
-// avroNumbers is required for numbers and booleans; nil for other types.
+// avroNumbers returns the Avro type and the encoder for a column of numbers or booleans, or nil for other columns.
 func avroNumbers(column arrow.Array) (any, avroEncoder) {
 	if integer := format.Integers(column); integer != nil {
 		typ := "int"
@@ -208,7 +209,8 @@ func appendUnscaled(to []byte, high int64, low uint64) []byte {
 	return appendSized(to, b)
 }
 
-// times is required for dates, times and timestamps; nil for other types.
+// times returns the Avro type and the encoder for a column of dates, times or timestamps, or nil for other
+// columns.
 func (w *AvroWriter) times(column arrow.Array) (any, avroEncoder) {
 	finite := func(to []byte, v, infinity, factor int64) []byte {
 		if v >= infinity/factor || v <= -infinity/factor {

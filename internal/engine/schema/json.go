@@ -61,8 +61,8 @@ const maxParsedBytes = 128 << 20
 
 func (c *jsonCompiler) tooLarge() bool { return c.size.tooLarge() || c.parsed > maxParsedBytes }
 
-// typeOf returns the type of a schema in a document; JSON if it allows any value. Outer has an entry for each schema
-// around it: the reference that led there, if any.
+// typeOf returns the SQL type of a schema in a document, or JSON if the schema allows any value. The slice outer
+// has one entry per enclosing schema: the reference that was followed to reach it, if any.
 func (c *jsonCompiler) typeOf(text json.RawMessage, document string, outer []string) string {
 	if types := c.alternatives(text, document, outer); len(types) > 0 {
 		typ := types[0]
@@ -157,7 +157,8 @@ func (c *jsonCompiler) record(properties json.RawMessage, document string, outer
 	return structOf(names, types)
 }
 
-// follow is alternatives for a reference. A schema within itself is JSON, and so is one that the registry lacks.
+// follow resolves a reference and returns the types that its target allows. It returns JSON if the reference is
+// recursive or the registry lacks the target.
 func (c *jsonCompiler) follow(reference, document string, outer []string) []string {
 	name, pointer, _ := strings.Cut(reference, "#")
 	if name != "" {

@@ -20,7 +20,8 @@ import (
 // ProtoFile is a Protobuf schema, which may define several types of messages.
 type ProtoFile struct{ file protoreflect.FileDescriptor }
 
-// builtIn declares the types that registries let a schema import without a reference, beside Protobuf's own.
+// builtIn has the files that registries let a schema import without a reference, in addition to Protobuf's
+// standard files.
 var builtIn = map[string]string{
 	"confluent/meta.proto": `package confluent; import "google/protobuf/descriptor.proto";
 		message Meta { string doc = 1; map<string, string> params = 2; repeated string tags = 3; }
@@ -30,7 +31,7 @@ var builtIn = map[string]string{
 		extend google.protobuf.EnumOptions { Meta enum_meta = 1088; }
 		extend google.protobuf.EnumValueOptions { Meta enum_value_meta = 1088; }`,
 	"confluent/type/decimal.proto":  confluentDecimal,
-	"confluent/types/decimal.proto": confluentDecimal, // as the Python client calls it
+	"confluent/types/decimal.proto": confluentDecimal, // the Python client's name for the file
 	"google/type/date.proto":        `package google.type; message Date { int32 year = 1; int32 month = 2; int32 day = 3; }`,
 	"google/type/decimal.proto":     `package google.type; message Decimal { string value = 1; }`,
 	"google/type/latlng.proto":      `package google.type; message LatLng { double latitude = 1; double longitude = 2; }`,
@@ -70,7 +71,8 @@ func Protobuf(ctx context.Context, text string, references []Source) (*ProtoFile
 	return &ProtoFile{files[0]}, nil
 }
 
-// nameFieldsInJSON gives each field its own name as its name in JSON. The compiler needs one, and Python leaves it out.
+// nameFieldsInJSON sets each field's JSON name to the field's name. The compiler requires a JSON name, but Python
+// omits it.
 func nameFieldsInJSON(messages []*descriptorpb.DescriptorProto) {
 	for _, m := range messages {
 		for _, f := range m.GetField() {
@@ -84,8 +86,8 @@ func isBuiltIn(path string) bool {
 	return builtIn[path] != "" || strings.HasPrefix(path, "google/protobuf/")
 }
 
-// Name returns the full name of a message type. The indexes are its place in the file, and then in each message
-// around it.
+// Name returns the full name of the message type at a path of indexes. The first index selects a top-level
+// message, and each further index selects a message nested in the previous one.
 func (f *ProtoFile) Name(indexes []int) (name string, err error) {
 	within := f.file.Messages()
 	for _, i := range indexes {
@@ -97,7 +99,8 @@ func (f *ProtoFile) Name(indexes []int) (name string, err error) {
 	return name, nil
 }
 
-// MainName returns the name of the first message type that is no part of another, or else of the first.
+// MainName returns the name of the first message type that no other message uses as a field. If all types are used
+// that way, it returns the name of the first type.
 func (f *ProtoFile) MainName() string {
 	all, isPart := allMessages(f.file.Messages()), map[protoreflect.FullName]bool{}
 	for _, m := range all {
@@ -145,8 +148,9 @@ func (f *ProtoFile) Message(name string) (*Schema, error) {
 	return s, nil
 }
 
-// protoFields returns a message's fields. A field that can't be unset has a default. Outer has the
-// messages around this one, so that a message within itself ends the recursion.
+// protoFields returns a message's fields. A singular field that doesn't track presence gets its default value as
+// its fallback. The parameter outer lists the enclosing messages, so that the recursion ends at a message that
+// contains itself.
 func protoFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) (fields []field) {
 	if m == nil || len(outer) >= maxTypeDepth || slices.Contains(outer, m.FullName()) {
 		return nil
@@ -165,7 +169,7 @@ func protoFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName
 	return fields
 }
 
-// protoScalars has the types of the fields that are no messages.
+// protoScalars maps each kind of non-message field to its SQL type.
 var protoScalars = map[protoreflect.Kind]string{
 	protoreflect.BoolKind: "BOOLEAN", protoreflect.FloatKind: "FLOAT", protoreflect.DoubleKind: "DOUBLE",
 	protoreflect.Int32Kind: "INTEGER", protoreflect.Sint32Kind: "INTEGER", protoreflect.Sfixed32Kind: "INTEGER",
@@ -187,7 +191,8 @@ const (
 	wellKnownDecimal
 )
 
-// wellKnownAs classifies a message by its file. A schema can't replace these files, so their fields are certain.
+// wellKnownAs classifies a message by the file that defines it. A schema can't replace the built-in files, so the
+// fields of their messages are known in advance.
 func wellKnownAs(m protoreflect.MessageDescriptor) wellKnown {
 	switch m.ParentFile().Path() {
 	case "google/protobuf/wrappers.proto":
@@ -207,7 +212,8 @@ func wellKnownAs(m protoreflect.MessageDescriptor) wellKnown {
 // protoCompiler finds the type of a message.
 type protoCompiler struct{ size }
 
-// messageType returns the type of a message inside others. A message within itself is JSON.
+// messageType returns the SQL type of a message. The slice outer lists the enclosing messages. A recursive
+// reference gets the type JSON.
 func (c *protoCompiler) messageType(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) string {
 	switch kind := wellKnownAs(m); {
 	case kind == wellKnownWrapper:

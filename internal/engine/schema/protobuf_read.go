@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// protoDecoder converts one message to JSON. Protobuf's own JSON has bytes in base64, and other texts that the
-// reader doesn't take for the columns' types.
+// protoDecoder converts one message to JSON. Protobuf's standard JSON won't do: it writes bytes in base64, and
+// writes other values in forms that package reader doesn't accept for the columns' types.
 type protoDecoder struct {
 	to    []byte
 	limit int
@@ -132,7 +132,7 @@ func (d *protoDecoder) wellKnown(kind wellKnown, m protoreflect.Message) {
 	case wellKnownJSON:
 		text, err := protojson.Marshal(m.Interface())
 		compact := bytes.NewBuffer(d.to)
-		err = cmp.Or(err, json.Compact(compact, text)) // its spaces vary on purpose
+		err = cmp.Or(err, json.Compact(compact, text)) // Protobuf varies its JSON whitespace on purpose
 		d.take(compact.Bytes(), err)
 	}
 }

@@ -2,20 +2,22 @@ package schema
 
 import "fmt"
 
-// field says how other readers find a field's value in a message of an earlier schema.
+// field describes how standard Avro and Protobuf readers find a field's value in a message that was written with
+// an earlier schema.
 type field struct {
 	name string
-	// id is its name in Avro, and its number in Protobuf. It takes the value of a field whose id is among its sources.
+	// id is the field's name in Avro, or its number in Protobuf. The field takes the value of an earlier field
+	// whose id is listed in sources.
 	id      string
 	sources []string
-	// fallback is the text of its default; empty if that is NULL.
+	// fallback is the field's default value as text. It is empty if the default is NULL.
 	fallback string
 	// parts are the fields of the records inside its value, if any.
 	parts []field
 }
 
-// Unresolved describes the fields of a later schema that are NULL in this schema's values, although Avro or Protobuf
-// would take a renamed field or a default for them.
+// Unresolved describes the fields of a later schema that Millrace reads as NULL in values of schema s, whereas a
+// standard Avro or Protobuf reader would use a default or the value of a renamed field.
 func (s *Schema) Unresolved(later *Schema) []string { return unresolved("", s.fields, later.fields) }
 
 // unresolved compares two versions of one record. The prefix is the record's path, such as "address.".

@@ -18,13 +18,14 @@ import (
 )
 
 const (
-	// maxTypes limits the types in one schema, and maxNameBytes its fields' names. A named type counts at each use.
+	// maxTypes limits the number of types in one schema, and maxNameBytes limits the total size of its field
+	// names. A named type counts each time it is used.
 	maxTypes, maxNameBytes = 20_000, 1 << 20
-	// maxTypeDepth is the nesting from which a type is JSON.
+	// maxTypeDepth is the nesting depth at which a type is replaced by JSON.
 	maxTypeDepth = 32
 	// maxValueDepth limits the nesting of a value whose type is recursive.
 	maxValueDepth = 500
-	// valueColumn names the only column of a schema that is no record.
+	// valueColumn is the name of the only column of a schema that is not a record.
 	valueColumn = "value"
 )
 
@@ -43,8 +44,8 @@ func (s size) tooLarge() bool { return s.types > maxTypes || s.nameBytes > maxNa
 // Source is the text of a schema, with the name under which another schema refers to it.
 type Source struct{ Name, Text string }
 
-// converter appends the JSON text of the value at the start of data, and returns the rest of data. It may stop with
-// ErrTooLong when the text exceeds limit bytes, which includes the bytes that are already there.
+// converter appends the JSON text of the value at the start of data, and returns the rest of data. It may stop
+// with ErrTooLong when the whole buffer, including its earlier content, exceeds limit bytes.
 type converter func(to, data []byte, limit int) (text, rest []byte, err error)
 
 // Schema converts the values of one schema. It is safe for concurrent use.
@@ -58,7 +59,7 @@ type Schema struct {
 	convert  converter
 }
 
-// newSchema returns the schema whose values have a type of DuckDB.
+// newSchema returns a schema whose values have the given DuckDB type.
 func newSchema(typ string, convert converter) *Schema {
 	record := reader.ParseNested(typ)
 	s := &Schema{convert: convert, isRecord: record.Kind == "STRUCT"}
@@ -73,7 +74,7 @@ func newSchema(typ string, convert converter) *Schema {
 
 // AppendValue appends the JSON text of the value at the start of data, and returns the rest of data.
 func (s *Schema) AppendValue(to, data []byte, maxBytes int) (text, rest []byte, err error) {
-	if len(data) > maxBytes { // Protobuf takes a hundred times its size in memory before it has any text
+	if len(data) > maxBytes { // decoding Protobuf takes 100 times the data's size in memory
 		return to, nil, ErrTooLong
 	}
 	limit := len(to) + maxBytes
@@ -83,7 +84,8 @@ func (s *Schema) AppendValue(to, data []byte, maxBytes int) (text, rest []byte, 
 	return text, rest, err
 }
 
-// AppendRecord is AppendValue, but always appends an object whose fields are the schema's columns, or null.
+// AppendRecord is like AppendValue, but always appends either null or an object whose fields are the schema's
+// columns.
 func (s *Schema) AppendRecord(to, data []byte, maxBytes int) (text, rest []byte, err error) {
 	if s.isRecord {
 		return s.AppendValue(to, data, maxBytes)
@@ -92,11 +94,11 @@ func (s *Schema) AppendRecord(to, data []byte, maxBytes int) (text, rest []byte,
 	return append(text, '}'), rest, err
 }
 
-// Extend returns columns that also hold the schema's values, and whether they differ from the given ones. It adds
-// columns at the end, and widens those with OfSchema. It doesn't change its argument.
+// Extend returns a copy of columns that can also hold the schema's values, and reports whether anything changed.
+// It appends missing columns, and widens existing columns that have OfSchema set.
 func (s *Schema) Extend(columns []*workpb.Column) (_ []*workpb.Column, changed bool) {
 	columns = slices.Clone(columns)
-	places, declared := map[string]int{}, map[string]bool{} // a declared column takes a field in any case
+	places, declared := map[string]int{}, map[string]bool{} // declared columns match case-insensitively
 	for i, c := range columns {
 		if name := cmp.Or(c.GetMember(), c.GetName()); c.GetOfSchema() {
 			places[name] = i
@@ -143,7 +145,7 @@ func FieldNames(columns []*workpb.Column) (names []string) {
 	return names
 }
 
-// structOf returns the type of a record. It is JSON if SQL can't have such fields.
+// structOf returns the STRUCT type for a record's fields, or JSON if a STRUCT can't have these fields.
 func structOf(names, types []string) string {
 	n := reader.Nested{Kind: "STRUCT", Types: types}
 	for _, name := range names {
@@ -158,7 +160,7 @@ func structOf(names, types []string) string {
 	return n.String()
 }
 
-// legal replaces each STRUCT whose names differ only in case by JSON.
+// legal replaces a STRUCT with JSON wherever two of its field names differ only in case.
 func legal(typ string) string {
 	n := reader.ParseNested(typ)
 	if n.Kind == "" {

@@ -66,7 +66,7 @@ func TestVersionsOfASchemaShareTheirColumns(t *testing.T) {
 	} {
 		columns := []*workpb.Column{{Name: "Declared", Type: "DATE"}}
 		versions := []*Schema{mustAvro(t, c[0]), mustAvro(t, c[1])}
-		for round := range 2 { // a stream would otherwise grow for ever
+		for round := range 2 { // a second round must add nothing, or a stream would grow forever
 			for _, s := range versions {
 				var changed bool
 				if columns, changed = s.Extend(columns); changed && round > 0 {
@@ -80,7 +80,7 @@ func TestVersionsOfASchemaShareTheirColumns(t *testing.T) {
 	}
 }
 
-// A stream would stop for a field that its column reads already.
+// A field that a declared column already reads needs no new column. Otherwise a stream would stop to add one.
 func TestADeclaredColumnKeepsItsField(t *testing.T) {
 	s := mustAvro(t, recordOf("a", `"int"`, "A", `"int"`))
 	columns, _ := s.Extend(nil)
@@ -90,7 +90,8 @@ func TestADeclaredColumnKeepsItsField(t *testing.T) {
 	}
 }
 
-// readBack returns a record's text as the reader gives it in the columns of a schema, or why it is bad.
+// readBack reads a record's text with the columns of a schema, and returns the result, or the reason why the
+// record is bad.
 func readBack(t *testing.T, s *Schema, text []byte) string {
 	columns, _ := s.Extend(nil)
 	decoder, err := format.Request{Columns: columns}.Decoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns})
@@ -105,7 +106,7 @@ func readBack(t *testing.T, s *Schema, text []byte) string {
 	return string(format.RowText(batch, 0))
 }
 
-// The library encodes each value. The column has the same type, or that of an earlier version.
+// The Avro library encodes each value. It is read into a column of the same type, or of an earlier version's type.
 func TestAvroValuesStayExact(t *testing.T) {
 	fixed := func(size int, logical string) string {
 		return fmt.Sprintf(`{"type": "fixed", "name": "F", "size": %d, "logicalType": %q}`, size, logical)
@@ -201,7 +202,7 @@ func TestHostileValues(t *testing.T) {
 	})
 }
 
-// Each type has the next one twice, so the columns would have a billion fields.
+// Each type uses the next type twice, so the columns would have a billion fields.
 func TestHostileSchemas(t *testing.T) {
 	inAvro, inProto, inJSON := `"int"`, `syntax = "proto3"; message M0 { int32 a = 1; }`, `"t0": {"type": "string"}`
 	for i, name := 1, `"int"`; i <= 30; i++ {

@@ -35,10 +35,10 @@ func appendString(to, text []byte) ([]byte, error) {
 	return append(append(append(to, '"'), text...), '"'), nil
 }
 
-// appendFloat appends a number, or a string for NaN and the infinities. A FLOAT gets the digits of its DOUBLE, so
-// that it has the same value in both types.
+// appendFloat appends a number, or a string for NaN and the infinities. A FLOAT is printed with the precision of a
+// DOUBLE, so that the text has the same value in both types.
 func appendFloat(to []byte, f float64) []byte {
-	if cents := math.Round(f * 100); cents/100 == f && cents > 0 && cents < 1e14 { // the search for the fewest digits is slow
+	if cents := math.Round(f * 100); cents/100 == f && cents > 0 && cents < 1e14 { // fast path for values with two decimals
 		return appendPair(append(strconv.AppendInt(to, int64(cents)/100, 10), '.'), int64(cents)%100)
 	}
 	if math.IsNaN(f) || math.IsInf(f, 0) {

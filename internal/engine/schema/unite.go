@@ -10,8 +10,8 @@ import (
 // maxDigits is the highest precision of a DECIMAL.
 const maxDigits = 38
 
-// widerTypes lists the types that a type becomes, the narrowest first. A DOUBLE doesn't hold every BIGINT, but the
-// reader refuses a value that it would round.
+// widerTypes lists the types to which each type can be widened, narrowest first. A DOUBLE can't hold every BIGINT,
+// but package reader refuses any value that would be rounded.
 var widerTypes = map[string][]string{
 	"INTEGER":  {"BIGINT", "HUGEINT", "DOUBLE"},
 	"UINTEGER": {"BIGINT", "UBIGINT", "HUGEINT", "DOUBLE"},

@@ -18,14 +18,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Marked is a sink that names its bookmarks. A commit replaces the marker together with its rows, and fails with
-// bookmark.ErrMovedOn unless it finds the marker that its planner has found.
+// Marked is a sink that stores markers, which name its bookmarks. A commit writes its rows and replaces the marker
+// together. It fails with bookmark.ErrMovedOn if the marker has changed since the job was planned.
 type Marked interface {
 	// Markers reads the output's markers. It changes nothing.
 	Markers(ctx context.Context) (Markers, error)
 }
 
-// Markers is an output's account of its rows.
+// Markers describes what an output says about the origin of its rows.
 type Markers struct {
 	All []*workpb.BookmarkMarker
 	// Emptied has the IDs of the bookmarks whose rows are gone.
@@ -34,7 +34,8 @@ type Markers struct {
 	Unmarked bool
 }
 
-// named returns the markers of the bookmarks with a name. There are several only if two outputs were merged.
+// named returns the markers of the bookmarks with the given name. There are several only if two outputs were
+// merged.
 func (m Markers) named(name string) []*workpb.BookmarkMarker {
 	return slices.DeleteFunc(slices.Clone(m.All), func(marker *workpb.BookmarkMarker) bool {
 		return !strings.HasPrefix(marker.GetId(), bookmark.Prefix(name))
@@ -44,8 +45,9 @@ func (m Markers) named(name string) []*workpb.BookmarkMarker {
 // Of returns the marker of the bookmark with a name, or nil.
 func (m Markers) Of(name string) *workpb.BookmarkMarker { return cmp.Or(m.named(name)...) }
 
-// Bookmarks keeps the bookmarks of a store and their outputs in step. A commit becomes pending in the store, changes
-// the output and its marker, and becomes done. If it stops in between, the next job settles it by the marker.
+// Bookmarks keeps the bookmarks in a store consistent with their outputs. A commit has three steps: it is recorded
+// as pending in the store, it changes the output and its marker, and it is recorded as done. If the commit stops
+// in between, the next job reads the marker to decide whether it took effect.
 type Bookmarks struct {
 	Store store.Store
 	// SinkOf returns a job's sink; nil if the result goes to the client.
@@ -80,7 +82,7 @@ func (b Bookmarks) place(ctx context.Context, job *workpb.JobContext, to Target,
 	return b.commit(ctx, draft, result, func(*bookmarkpb.Commit) error { return to.Place(ctx, list) })
 }
 
-// commit runs the three steps of a commit. Write changes the output.
+// commit runs the three steps of a commit. It calls write to change the output.
 func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, result bookmark.Result, write func(*bookmarkpb.Commit) error) error {
 	pending, err := bookmark.Begin(ctx, b.Store, draft, result)
 	if pending == nil {
@@ -93,7 +95,7 @@ func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, resu
 	if isGivenUp(failed) {
 		return failed
 	}
-	if pending, err = bookmark.Begin(ctx, b.Store, draft, result); pending == nil { // another job has settled it
+	if pending, err = bookmark.Begin(ctx, b.Store, draft, result); pending == nil { // another job has settled the commit
 		return err
 	}
 	return failed
@@ -102,7 +104,7 @@ func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, resu
 // CommitEmpty commits a saved draft that has no rows.
 func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draft *workpb.BookmarkDraft) (err error) {
 	draft = proto.CloneOf(draft)
-	draft.JobId = draft.GetMarker().GetTag() // it names the staging area, which two plans of one job must not share
+	draft.JobId = draft.GetMarker().GetTag() // two plans of one job must not share a staging area
 	plan := &workpb.Plan{Bookmark: draft}
 	if table := job.GetPlan().GetOutputTable(); table != nil { // the commit may have to create it
 		plan.OutputTable, plan.FileEncoding = table, job.GetPlan().GetFileEncoding()
@@ -127,14 +129,15 @@ func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draf
 	return bookmark.Confirm(ctx, b.Store, draft, bookmark.Result{Receipt: draft.GetReceipt()})
 }
 
-// outputJob returns an incremental job that has only another job's output and bookmark.
+// outputJob returns a minimal incremental job that copies only the name, the sink and the bookmark of another job.
 func outputJob(of *workpb.JobContext, id string, retry uint32) *workpb.JobContext {
 	spec := of.GetSpec()
 	return &workpb.JobContext{JobId: id, Retry: retry, Spec: &pb.JobSpec{Name: spec.GetName(), Sink: spec.GetSink(), Bookmark: spec.GetBookmark(), Incremental: true}}
 }
 
-// ExplainByBookmark returns the failure for an attempt's error. If the job was overtaken, that is the likely cause,
-// because the other job has removed its staging area. The draft may be nil.
+// ExplainByBookmark converts an attempt's error to a failure. If another job has overtaken this one on the
+// bookmark, it reports that instead: the other job has removed this job's staging area, which is the likely cause
+// of the error. The draft may be nil.
 func ExplainByBookmark(ctx context.Context, s store.Store, draft *workpb.BookmarkDraft, err error) error {
 	if draft == nil || ctx.Err() != nil {
 		return err
@@ -156,8 +159,8 @@ func BookmarkFailure(id string, err error) error {
 	return err
 }
 
-// WriterOf returns the name under which a job writes. All jobs of a stream have the same, and so share a mark. The
-// plan is another worker's, and the name becomes part of paths, so it is checked.
+// WriterOf returns the name under which a job writes. All jobs of a stream use the same name, and so share a mark.
+// The name is validated, because it comes from another worker's plan and becomes part of paths.
 func WriterOf(job *workpb.JobContext) string {
 	draft := job.GetPlan().GetBookmark()
 	first := &workpb.BookmarkMarker{Id: draft.GetMarker().GetId(), Number: 1, Tag: draft.GetGeneration()}

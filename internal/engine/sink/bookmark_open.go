@@ -21,7 +21,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// opening is the search for one job's bookmark.
+// opening holds the state of Open while it looks for one job's bookmark.
 type opening struct {
 	Bookmarks
 	job       *workpb.JobContext
@@ -34,8 +34,8 @@ type opening struct {
 	abandoned string // as in bookmark.Draft
 }
 
-// Open finds a job's bookmark, settles its pending commit, and begins the next one. It refuses an output that
-// doesn't hold what the bookmark says. For a plan that won't run, it changes nothing.
+// Open finds a job's bookmark, settles its pending commit, and begins the next commit. It refuses an output that
+// doesn't match the bookmark. If the job is only planned and won't run, Open changes nothing.
 func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.Draft, error) {
 	spec, isRetry := job.GetSpec(), job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED
 	o := &opening{Bookmarks: b, job: job, draft: &workpb.BookmarkDraft{
@@ -114,8 +114,9 @@ func (o *opening) find(ctx context.Context) error {
 	return o.load(ctx, id)
 }
 
-// checkKey refuses an output without a marker if the key's earlier runs had another output, which would then miss
-// this job's input. An update moves a stream on purpose.
+// checkKey applies to outputs that store no marker. It refuses the job if earlier runs with the same key wrote to
+// a different output, because that output would miss this job's input. An update of a stream may change the output
+// on purpose.
 func (o *opening) checkKey(context.Context) error {
 	isOthers := o.output == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
 	if !isOthers || o.draft.StartsOver || o.job.GetWriter() != "" {
@@ -125,13 +126,14 @@ func (o *opening) checkKey(context.Context) error {
 		o.draft.Name, cmp.Or(o.state.GetOutput(), "standard output or one file"))
 }
 
-// isAtDone reports whether the output's marker is that of the bookmark's last commit, or both are absent.
+// isAtDone reports whether the output has the marker of the bookmark's last commit, or there is neither a marker
+// nor a commit.
 func (o *opening) isAtDone() bool {
 	return o.output == nil || proto.Equal(o.draft.Found, o.state.GetDone().GetMarker())
 }
 
-// settle decides on a pending commit. If the marker fits neither outcome, this is not the commit's output, and
-// check refuses it.
+// settle decides whether a pending commit took effect. If the marker matches neither outcome, the commit was made
+// to a different output, and check refuses this output.
 func (o *opening) settle(ctx context.Context) (err error) {
 	pending := o.state.GetPending()
 	if pending == nil {
@@ -156,7 +158,8 @@ func (o *opening) settle(ctx context.Context) (err error) {
 	return cmp.Or(err, o.load(ctx, o.id))
 }
 
-// end finishes or fences a pending commit, whose worker may still run. Only then can it trust the markers.
+// end finishes or fences a pending commit, whose worker may still be running. It then reads the markers again,
+// because only now can they be trusted.
 func (o *opening) end(ctx context.Context, pending *bookmarkpb.Commit, mustSend bool) (err error) {
 	job := outputJob(o.job, pending.GetJobId(), pending.GetJobRetry())
 	if folder, is := o.output.(FileTarget); is {
@@ -173,8 +176,8 @@ func (o *opening) end(ctx context.Context, pending *bookmarkpb.Commit, mustSend 
 	return o.readMarkers(ctx)
 }
 
-// check refuses an output that doesn't fit the bookmark, unless another job's commit has only come between the
-// reads of the two.
+// check refuses an output that doesn't match the bookmark. The mismatch may only mean that another job committed
+// between the read of the output and the read of the bookmark. In that case check returns bookmark.ErrMovedOn.
 func (o *opening) check(ctx context.Context) error {
 	kind := o.misfit()
 	if kind == nil {
@@ -217,7 +220,8 @@ func (o *opening) misfit() *note.Kind {
 	return nil
 }
 
-// sharesOutput reports whether several bookmarks write to the output. A new bookmark may take the place of one.
+// sharesOutput reports whether several bookmarks write to the output. A single other bookmark doesn't count if
+// this bookmark is new, because the new bookmark may replace it.
 func (o *opening) sharesOutput() bool {
 	others := 0
 	for _, m := range o.markers.All {
@@ -229,7 +233,7 @@ func (o *opening) sharesOutput() bool {
 	return others > 1 || others == 1 && hasWritten
 }
 
-// topicProblems has the wording of each misfit for a topic, whose messages no job can replace.
+// topicProblems has the text for each kind of misfit when the output is a topic, whose messages can't be replaced.
 var topicProblems = map[*note.Kind]string{
 	note.BookmarkForeign: "the bookmark is another user's",
 	note.BookmarkLost:    "the bookmark is not in this store",

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// savedBufferBytes gathers the small reads and writes of an Arrow stream.
+// savedBufferBytes is the size of the buffer for the small reads and writes of an Arrow stream.
 const savedBufferBytes = 256 << 10
 
 // SavedRecords streams records to and from the bookmark of a planned job.
@@ -38,7 +38,7 @@ func (s SavedRecords) Save(step *workpb.SaveStep) processor.StepFunc {
 			from.CloseWithError(err)
 			stored <- err
 		}()
-		defer to.CloseWithError(io.ErrUnexpectedEOF) // after a panic
+		defer to.CloseWithError(io.ErrUnexpectedEOF) // in case of a panic
 		err := writeSaved(ctx, in.Parts, bufio.NewWriterSize(to, savedBufferBytes))
 		to.CloseWithError(err)
 		if err := cmp.Or(err, <-stored); err != nil {
@@ -104,7 +104,8 @@ func (s SavedRecords) records(ctx context.Context, o *workpb.BookmarkObject) pro
 			if err = readSaved(from, yield); err == processor.ErrEnough {
 				return
 			}
-			_, damage := io.Copy(io.Discard, from) // the checksum is compared at the end, and explains any other error
+			// The checksum is only verified at the end of the data. A wrong checksum explains any other error.
+			_, damage := io.Copy(io.Discard, from)
 			err = cmp.Or(damage, err)
 		}
 		if err != nil {

@@ -20,8 +20,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// storeAndSend commits a job's bookmark and its messages. They can't be taken back, so the pending commit has a copy
-// of the result, from which the next job finishes an interrupted send.
+// storeAndSend commits a job's bookmark and sends its messages. Messages can't be taken back, so the pending
+// commit includes a copy of the result. The next job uses this copy to finish an interrupted send.
 func (b Bookmarks) storeAndSend(ctx context.Context, job *workpb.JobContext, a *processor.Attempt, in processor.Input) (err error) {
 	draft := job.GetPlan().GetBookmark()
 	unsent := &bookmarkpb.Unsent{Records: a.Reads[0].Records, Found: draft.GetFound(), Arrow: len(in.Parts) > 0 && in.Parts[0].Open == nil}
@@ -40,7 +40,8 @@ func (b Bookmarks) storeAndSend(ctx context.Context, job *workpb.JobContext, a *
 	return b.commit(ctx, draft, result, func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, a) })
 }
 
-// copyResult writes whole lines, or an Arrow stream for each batch, because their columns may differ.
+// copyResult writes the result as whole lines or as Arrow streams. Each batch gets its own stream, because batches
+// may have different columns.
 func copyResult(ctx context.Context, to io.Writer, parts []processor.Part, isArrow bool) error {
 	if !isArrow {
 		return each(ctx, parts, func(from io.Reader) error {
@@ -66,7 +67,7 @@ func copyResult(ctx context.Context, to io.Writer, parts []processor.Part, isArr
 	return nil
 }
 
-// lastByte is a writer that keeps only that.
+// lastByte is a writer that remembers only the last byte written.
 type lastByte byte
 
 func (b *lastByte) Write(p []byte) (int, error) {
@@ -76,9 +77,9 @@ func (b *lastByte) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// sendPending sends the rest of a pending commit's result. A webhook keeps no mark, and gets all records again in
-// any case. So a commit that it refuses is given up, and the next run may have a corrected input or query. That
-// run's commit has the same number, and so gives the same first records the same idempotency keys.
+// sendPending sends the rest of a pending commit's result. A webhook keeps no mark, so it gets all records again.
+// If a webhook refuses the records, the commit is given up, so that the next run can correct the input or the
+// query. That run reuses the commit's number, so unchanged leading records keep their idempotency keys.
 func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
 	unsent := pending.GetUnsent()
 	s := &sender{to: b.SinkOf(job).(Receiver), attempt: a, all: unsent.GetRecords(), marker: bookmark.FormatMarker(pending.GetMarker())}
@@ -109,7 +110,7 @@ func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pend
 	return cmp.Or(bookmark.Void(ctx, b.Store, pending.GetMarker()), error(givenUp))
 }
 
-// isGivenUp reports whether sendPending has given its commit up.
+// isGivenUp reports whether err means that sendPending gave up the commit.
 func isGivenUp(err error) bool {
 	failure, is := errors.AsType[*processor.Failure](err)
 	return is && note.AlertRefused.Caused(failure.Detail)
@@ -120,7 +121,7 @@ func readToEnd(from io.Reader) error {
 	return err
 }
 
-// addStreams adds the records of one Arrow stream after another.
+// addStreams adds the records of a sequence of Arrow streams.
 func (s *sender) addStreams(ctx context.Context, from *bufio.Reader) error {
 	for {
 		if _, err := from.Peek(1); err == io.EOF {
@@ -137,7 +138,7 @@ func (s *sender) addStreams(ctx context.Context, from *bufio.Reader) error {
 	}
 }
 
-// unwatched returns the attempt for a send that a planner makes.
+// unwatched returns an Attempt that discards progress reports. A planner uses it to send results.
 func unwatched() *processor.Attempt {
 	return &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}}
 }

@@ -177,8 +177,9 @@ func (s *series) consume() {
 	}
 }
 
-// atEveryStep freezes a first and a second commit before each of their steps in turn. Until the function that
-// prepare returns has ended, that is the same as a crash. Then the commit continues as a zombie.
+// atEveryStep freezes a commit before each of its steps in turn, both for a bookmark's first commit and for a
+// later one. While the commit is frozen, it calls meanwhile, to which the commit looks crashed. Then the commit
+// continues as a zombie, and check gets its error.
 func atEveryStep(t *testing.T, prepare func(s *series, commit func(func()) error) (meanwhile func(), check func(error))) {
 	for _, kind := range []string{"folder", "bucket", "topic", "folder of totals", "bucket of totals"} {
 		for _, earlier := range []string{"", "a"} {

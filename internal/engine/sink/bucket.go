@@ -32,16 +32,17 @@ const emptyName = "empty"
 
 // bucketFolder is a job's output folder in a bucket.
 //
-// A bucket can't rename, so the commit copies the staged objects. A late copy fails, because its source is gone.
-// Nothing stops a late delete, because some servers ignore conditions. So the marker is checked before each round
-// of deletes, and is the first object that the cleanup removes.
+// A bucket can't rename, so the commit copies the staged objects. A late worker's copy fails, because its source
+// is gone. Nothing stops a late worker's delete, because some servers ignore conditions. So the commit checks the
+// marker before each round of deletes, and the cleanup removes the marker first.
 type bucketFolder struct {
 	layout
 	*epochs
 	bucket  bucket.Bucket
 	refused error  // why bucket is nil
-	prefix  string // of all keys: empty, or with a slash at its end
-	// resumes means that the commit comes from its record. It stopped the other jobs before it wrote that.
+	prefix  string // starts every key; empty, or ends with a slash
+	// resumes means that the commit was restored from its record. The original commit stopped the other jobs
+	// before it wrote the record.
 	resumes bool
 }
 
@@ -61,7 +62,7 @@ func inBucket(r *roots.Roots, l layout) *bucketFolder {
 // staged returns the key of a name in the staging folder.
 func (f *bucketFolder) staged(name string) string { return f.prefix + f.hidden() + "/" + name }
 
-// Check fails if the folder's name is an object's, or if the folder has objects and the job needs it empty.
+// Check fails if an object has the folder's name, or if the folder has objects and the job needs it empty.
 func (f *bucketFolder) Check(ctx context.Context) error {
 	if f.refused != nil {
 		return f.refused
@@ -88,14 +89,14 @@ func (f *bucketFolder) Check(ctx context.Context) error {
 	return nil
 }
 
-// isOwnStaging reports whether an entry is this job's staging folder, or that of its earlier start, which another
-// worker may still be removing.
+// isOwnStaging reports whether an entry is a staging folder of this job. That includes the folder of an earlier
+// try of the job, which another worker may still be removing.
 func (f *bucketFolder) isOwnStaging(entry string) bool {
 	own, _, _ := strings.Cut(f.hidden(), retryInfix)
 	return entry == own || strings.HasPrefix(entry, own+retryInfix)
 }
 
-// entryOf returns the first name of a key below the folder.
+// entryOf returns the first path element of a key, relative to the folder.
 func (f *bucketFolder) entryOf(key string) string {
 	first, _, _ := strings.Cut(strings.TrimPrefix(key, f.prefix), "/")
 	return first
@@ -122,7 +123,8 @@ func (f *bucketFolder) Mark(ctx context.Context) (string, error) {
 	return f.propose(ctx, markerName, strings.ToLower(rand.Text())+f.rivalSuffix())
 }
 
-// propose stages an object with a word, unless another process was first. It returns the word that is stored.
+// propose stores word in a staged object, unless another process has created the object first. It returns the word
+// that the object holds.
 func (f *bucketFolder) propose(ctx context.Context, name, word string) (string, error) {
 	err := f.bucket.Create(ctx, f.staged(name), strings.NewReader(word))
 	if errors.Is(err, fs.ErrExist) {
@@ -238,7 +240,8 @@ func (f *bucketFolder) checkKeys(files []*workpb.OutputFile) error {
 	return nil
 }
 
-// others lists the success mark, and the objects in some subfolders that are neither staged nor result files.
+// others lists the objects in the given subfolders that are neither staged files nor result files. The success
+// mark comes first in the list.
 func (f *bucketFolder) others(ctx context.Context, folders []string, isFile map[string]bool) ([][]byte, error) {
 	if len(folders) == 0 {
 		return nil, nil
@@ -266,11 +269,11 @@ func isStaging(name string) bool {
 	return strings.HasPrefix(name, stagingPrefix) && strings.Contains(name, "/")
 }
 
-// hasDots reports whether a server may take a name for one outside the folder.
+// hasDots reports whether a name has dot segments, which a server may resolve to a path outside the folder.
 func hasDots(name string) bool { return location.Location{Key: name}.HasDots() }
 
-// replaced returns, for each file, the object that has its name, or an empty one. It fails if the job may not
-// replace such an object.
+// replaced returns, for each file, the existing object with the same name, or a zero object if there is none. It
+// fails if the job may not replace an existing object.
 func (f *bucketFolder) replaced(ctx context.Context, files []*workpb.OutputFile) ([]bucket.Object, error) {
 	old := make([]bucket.Object, len(files))
 	if f.mode != appends && f.pattern == "" {
@@ -288,8 +291,8 @@ func (f *bucketFolder) replaced(ctx context.Context, files []*workpb.OutputFile)
 	})
 }
 
-// atOnce calls do for bucket.Requests items at a time. After an error it starts no more calls, but lets the others
-// end: the server might carry out a cancelled request later.
+// atOnce calls do for each item, with up to bucket.Requests calls at a time. After an error it starts no more
+// calls. It doesn't cancel the running calls, because the server might still carry out a cancelled request later.
 func atOnce[T any](ctx context.Context, items []T, do func(int, T) error) error {
 	calls, running := errgroup.WithContext(ctx)
 	calls.SetLimit(bucket.Requests)

@@ -39,14 +39,14 @@ func (c *bucketCommit) place(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := c.removeStaging(ctx); err != nil { // the job's end tries again
+	if err := c.removeStaging(ctx); err != nil { // the cleanup at the job's end tries again
 		err = errors.Join(err, c.emptyRecord(ctx))
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", c.job, "error", err)
 	}
 	return nil
 }
 
-// verify is verifyList, and also refuses to leave the folder, and to remove new or staged files.
+// verify calls verifyList. It also refuses names outside the folder, and the removal of new or staged files.
 func (f *bucketFolder) verify(list *workpb.CommitList) error {
 	isNew := make(map[string]bool, len(list.GetFiles()))
 	for _, file := range list.GetFiles() {
@@ -70,8 +70,9 @@ type bucketCommit struct {
 	deletedMark bool // this try has deleted a success mark
 }
 
-// apply does everything but the cleanup. Discard can undo it until the verdict, which follows the last copy.
-// A commit that removes nothing marks success before its verdict, so that no change is left that could fail.
+// apply carries out the commit, except for the cleanup. It proposes the verdict after the last copy, and until
+// then Discard can undo the commit. A commit that removes nothing writes the success mark before the verdict, so
+// that no change can fail after the verdict.
 func (c *bucketCommit) apply(ctx context.Context) error {
 	if err := c.checkMarker(ctx); err != nil {
 		return err
@@ -127,8 +128,8 @@ func (c *bucketCommit) copyFiles(ctx context.Context) error {
 	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *workpb.OutputFile) error { return c.placeFile(ctx, file) })
 }
 
-// placeFile gives a staged file its name. A bookmark's commit may be finished hours later, so it deletes the staged
-// file at once: a repetition would bring back a file that a consumer has taken.
+// placeFile copies a staged file to its final name. A bookmark's commit also deletes the staged file at once. Such
+// a commit may be finished hours later, and repeating the copy would bring back a file that a consumer has taken.
 func (c *bucketCommit) placeFile(ctx context.Context, file *workpb.OutputFile) error {
 	err := c.copyOut(ctx, file)
 	if c.draft == nil {
@@ -160,7 +161,7 @@ func (c *bucketCommit) complete(ctx context.Context) error {
 		}
 	}
 	err := c.deleteWhileMarked(ctx, old)
-	if len(old) == 0 { // the verdict counts only if no cleanup has removed an earlier one
+	if len(old) == 0 { // the verdict is valid only if no cleanup has run, so check the marker
 		err = c.checkMarker(ctx)
 	}
 	if err != nil {
@@ -192,8 +193,8 @@ func (f *bucketFolder) deleteWhileMarked(ctx context.Context, keys []string) err
 	return nil
 }
 
-// confirm checks that another try has finished the commit, whose marker is gone. If not, the error matches
-// fs.ErrNotExist.
+// confirm is called when the marker is gone, and checks that another try has finished the commit. If the commit is
+// unfinished, the error matches fs.ErrNotExist.
 func (c *bucketCommit) confirm(ctx context.Context) error {
 	if c.deletedMark {
 		if err := c.restoreMark(ctx); err != nil {
@@ -213,8 +214,9 @@ func (c *bucketCommit) confirm(ctx context.Context) error {
 	return err
 }
 
-// restoreMark writes the success mark again, because this try was late, and may have deleted the mark of a finished
-// commit. A commit is finished if the folder has files, none of the previous ones, and no other job's staging.
+// restoreMark writes the success mark again if the commit is finished, because this late try may have deleted the
+// mark. The commit counts as finished if the folder has files, but no previous files and no staging folder of
+// another job.
 func (c *bucketCommit) restoreMark(ctx context.Context) error {
 	if jobs, err := c.otherJobs(ctx); err != nil || len(jobs) > 0 {
 		return err
@@ -258,7 +260,8 @@ func (f *bucketFolder) otherJobs(ctx context.Context) (jobs []string, err error)
 	return jobs, nil
 }
 
-// stopOtherJobs discards their staging folders. So of two jobs that overwrite at once, at most one succeeds.
+// stopOtherJobs discards the staging folders of other jobs. If two jobs overwrite the folder at once, at most one
+// succeeds.
 func (f *bucketFolder) stopOtherJobs(ctx context.Context) error {
 	jobs, err := f.otherJobs(ctx)
 	for _, job := range jobs {

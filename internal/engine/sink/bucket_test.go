@@ -21,7 +21,7 @@ import (
 // commitCase is a commit of two files to the folder out.
 type commitCase struct {
 	sink *pb.FileSink
-	old  string // the keys before it, each with the content "old"
+	old  string // the keys that exist before the commit, each with the content "old"
 	want string
 }
 
@@ -74,12 +74,12 @@ func newSite(t *testing.T, c commitCase, b bucket.Bucket, objects func() map[str
 	return s
 }
 
-// stage runs a job, one of whose attempts loses, up to its commit list.
+// stage runs a job until it has its commit list. One of the job's attempts loses.
 func (s *site) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *workpb.CommitList) {
 	f := &bucketFolder{layout: in(job, "", to).layout, bucket: s.bucket, prefix: "out/"}
 	marker, err := f.Mark(s.Context())
 	must(s.T, err)
-	f.marker, f.path = marker, "lake/out" // with a URL, the look at the folder would go to a real bucket
+	f.marker, f.path = marker, "lake/out" // with a URL, checking the folder would access a real bucket
 	written(s.T, f, "a", "lost")
 	if len(to.GetPartitionBy()) > 0 {
 		return f, listed(s.T, f, partitionFiles(s.T, f, job, "k=1", "k=2")...)
@@ -103,8 +103,8 @@ func (s *site) holds(want string, at int) {
 	}
 }
 
-// pausing returns the job's folder on a worker that calls pause before a request, counted from 0. An error fails
-// that request and all later ones.
+// pausing returns the job's folder on a worker that calls pause before request number at, counted from 0. If pause
+// fails, so do that request and all later ones.
 func (s *site) pausing(at int, reached *bool, pause func() error) *bucketFolder {
 	var mu sync.Mutex
 	var err error
@@ -122,7 +122,8 @@ func (s *site) pausing(at int, reached *bool, pause func() error) *bucketFolder 
 
 func die() error { return bucket.ErrUnavailable }
 
-// mishaps each disturb a commit at one request, and report whether it had that many.
+// mishaps are functions that each disturb a commit at one request, and report whether the commit reached that
+// request.
 var mishaps = map[string]func(s *site, at int) (reached bool){
 	"killed and repeated": func(s *site, at int) (reached bool) {
 		s.pausing(at, &reached, die).Place(s.Context(), s.list)

@@ -16,8 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Place and Discard each propose a verdict on a commit's copies, and the first one holds. So the previous files and
-// the new ones are never both deleted.
+// A verdict says whether a commit's copies are kept or undone. Place and Discard each propose one, and the first
+// proposal wins. So the previous files and the new files are never both deleted.
 const (
 	keepVerdict = "keep"
 	undoVerdict = "undo"
@@ -26,12 +26,12 @@ const (
 // maxUndoBytes limits the size of an undo list.
 const maxUndoBytes = 1 << 30
 
-// The names of the verdict and the undo list have the marker, because a late planner may create another marker.
+// The names of the verdict and the undo list include the marker, because a late planner may create another marker.
 func (f *bucketFolder) verdictName() string  { return "verdict-" + f.marker }
 func (f *bucketFolder) undoListName() string { return "undo-" + f.marker }
 
-// prepareUndo stages the commit list that reverses the copies of another. It removes the added files, and brings
-// back the replaced ones from staged backups. Only the first list counts, because no copy can precede it.
+// prepareUndo stages an undo list: a commit list that removes the added files and restores the replaced files from
+// staged backups. Only the first undo list is kept, because only that list is sure to predate all copies.
 func (f *bucketFolder) prepareUndo(ctx context.Context, list *workpb.CommitList) error {
 	key := f.staged(f.undoListName())
 	if _, err := f.bucket.Stat(ctx, key); !errors.Is(err, fs.ErrNotExist) {
@@ -39,7 +39,7 @@ func (f *bucketFolder) prepareUndo(ctx context.Context, list *workpb.CommitList)
 	}
 	undo, err := f.backUp(ctx, list)
 	if err != nil {
-		if _, missing := f.bucket.Stat(ctx, key); missing == nil { // this try has met the copies of another
+		if _, missing := f.bucket.Stat(ctx, key); missing == nil { // another try has staged its list and begun to copy
 			return nil
 		}
 		return err
@@ -91,7 +91,7 @@ func (f *bucketFolder) Discard(ctx context.Context) (err error) {
 	if marked.marker, err = f.read(ctx, markerName, maxWordBytes); err == nil {
 		err = marked.undo(ctx)
 	}
-	if missingIsNil(err) == nil || isUnmarked(err) { // there is nothing to undo, or another worker has done it
+	if missingIsNil(err) == nil || isUnmarked(err) { // nothing to undo, or another worker has undone it
 		err = f.removeStaging(ctx)
 	}
 	if err != nil {
@@ -129,7 +129,7 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 		}
 	}
 	sources, err := f.stagedKeys(ctx)
-	if err == nil { // this stops the copies of a commit that still runs
+	if err == nil { // this stops the copies of a running commit
 		err = f.bucket.Delete(ctx, slices.DeleteFunc(sources, func(key string) bool { return needed[key] })...)
 	}
 	if err == nil {
@@ -141,7 +141,7 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 	return f.restore(ctx, undo.GetFiles())
 }
 
-// keep removes the previous files that a commit has left after its verdict.
+// keep finishes a commit that stopped after its verdict, by removing the remaining previous files.
 func (f *bucketFolder) keep(ctx context.Context) error {
 	commit, err := f.readRecord(ctx)
 	if err != nil || commit.onlyAdds() {
@@ -150,7 +150,8 @@ func (f *bucketFolder) keep(ctx context.Context) error {
 	return commit.complete(ctx)
 }
 
-// restore copies backups to their names. The last one may be the success mark, so it waits for the others.
+// restore copies backups to their original names. The last backup may be the success mark, so it is copied after
+// all others.
 func (f *bucketFolder) restore(ctx context.Context, backups []*workpb.OutputFile) error {
 	if err := f.checkMarker(ctx); err != nil || len(backups) == 0 {
 		return err

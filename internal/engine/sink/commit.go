@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// ChangesTable names the read by which a commit gets the outputs of BookmarkDraft.change_stages.
+// ChangesTable is the table name under which a commit step reads the outputs of BookmarkDraft.change_stages.
 const ChangesTable = "bookmark"
 
 // placeStep calls place with the commit list that is its input.
@@ -44,7 +44,7 @@ func bookmarkChanges(ctx context.Context, a *processor.Attempt) (all []*workpb.B
 	return all, err
 }
 
-// listStep turns the winners' outputs into a commit list.
+// listStep turns the outputs of the winning attempts into a commit list.
 func listStep(ctx context.Context, to Target, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	var files []*workpb.OutputFile
 	err := each(ctx, in.Parts, func(from io.Reader) (err error) {

@@ -17,7 +17,7 @@ type Console struct {
 
 	headed bool
 	names  []string // of the columns in the last header
-	mark   []byte   // it lasts as long as the process
+	mark   []byte   // the last mark; kept only in memory
 }
 
 // Check accepts every job.

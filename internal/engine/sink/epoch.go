@@ -18,13 +18,13 @@ import (
 type Results struct {
 	Records []arrow.RecordBatch
 	Text    []byte
-	// Ended is the start of the window that these results close and complete; zero for other results.
+	// Ended is the start of the window that these results close. It is zero if they close no window.
 	Ended time.Time
-	// Note gets a note for each column whose values the sink changes; may be nil.
+	// Note is called for each column whose values the sink changes. It may be nil.
 	Note func(*pb.Note)
 }
 
-// Write appends text. With WriteRecords, it makes Results the output of a step.
+// Write appends text. Write and WriteRecords let a step use Results as its output.
 func (r *Results) Write(p []byte) (int, error) {
 	r.Text = append(r.Text, p...)
 	return len(p), nil
@@ -109,14 +109,15 @@ func JoinMark(head, base []byte) []byte {
 
 // Rejecter is a sink whose server can refuse single results.
 type Rejecter interface {
-	// OnReject sets the function that takes refused results. Call it before Commit. If the
-	// function returns an error, Commit fails with that error.
+	// OnReject sets the function that receives refused results. Call it before Commit. If the function returns an
+	// error, Commit fails with that error.
 	OnReject(skip func(*processor.BadRecord) error)
 }
 
-// Grower is a sink with columns of its own, which may lack the fields that a stream's schemas gain.
+// Grower is a sink with its own set of columns, which may lack fields that are later added to a stream's schemas.
 type Grower interface {
-	// OnSchemas names all fields of the schemas. Call it before Commit. Tell shows the sink's notes at once.
+	// OnSchemas passes the names of all schema fields to the sink. Call it before Commit. The sink calls tell to
+	// show a note at once.
 	OnSchemas(fields []string, tell func(*pb.Note))
 }
 

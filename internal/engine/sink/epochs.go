@@ -73,7 +73,7 @@ func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
 	return last.mark, e.commitManifest(ctx, last, false)
 }
 
-// announce gives this writer a name after all others.
+// announce registers this writer under a name that sorts after the names of all other writers.
 func (e *epochs) announce(ctx context.Context) error {
 	if err := e.progress.open(ctx); err != nil {
 		return err
@@ -124,8 +124,8 @@ func (e *epochs) Last(ctx context.Context) ([]byte, error) {
 	return m.mark, nil
 }
 
-// Commit implements Sink. It writes one file, or one for each partition. After an error, only Fence tells
-// whether the epoch is committed.
+// Commit implements Sink. It writes one file, or one per partition. After an error, the caller must call Fence to
+// learn whether the epoch was committed.
 func (e *epochs) Commit(ctx context.Context, r *Results, mark []byte) error {
 	e.current.number++
 	files, err := e.stageEpoch(ctx, r)
@@ -138,8 +138,8 @@ func (e *epochs) Commit(ctx context.Context, r *Results, mark []byte) error {
 	return e.commitManifest(patient, &manifest{files: files, mark: mark}, true)
 }
 
-// commitManifest commits the current epoch, places its files, and removes all earlier entries. Unless the files
-// are new, an earlier writer may be placing them too.
+// commitManifest commits the current epoch, places its files, and removes all earlier entries. If newFiles is
+// false, an earlier writer may be placing the same files.
 func (e *epochs) commitManifest(ctx context.Context, m *manifest, newFiles bool) error {
 	if err := e.writeManifest(ctx, m); err != nil {
 		return err
@@ -185,8 +185,8 @@ func (e *epochs) stageEpoch(ctx context.Context, r *Results) ([]*workpb.OutputFi
 	return w.files, nil
 }
 
-// nameFiles gives staged files their final names, if they fit the folder. The names have the writer's tag, so that
-// a stream that has lost its progress folder replaces no file.
+// nameFiles checks that staged files fit the folder, and chooses their final names. The names include the writer's
+// tag, so that a stream that has lost its progress folder doesn't replace existing files.
 func (e *epochs) nameFiles(ctx context.Context, files []*workpb.OutputFile) error {
 	if err := cmp.Or(e.checkFirstFiles(ctx, files), e.matchFolders(ctx, files)); err != nil {
 		return err
@@ -197,7 +197,7 @@ func (e *epochs) nameFiles(ctx context.Context, files []*workpb.OutputFile) erro
 	return e.progress.checkNames(files)
 }
 
-// checkFirstFiles compares a new stream's first files with the folder's, as a job's commit does.
+// checkFirstFiles compares a new stream's first files with the folder's existing files, as a job's commit does.
 func (e *epochs) checkFirstFiles(ctx context.Context, files []*workpb.OutputFile) error {
 	if e.fits || len(files) == 0 {
 		return nil
@@ -207,7 +207,8 @@ func (e *epochs) checkFirstFiles(ctx context.Context, files []*workpb.OutputFile
 	return err
 }
 
-// matchFolders spells partitions as the folder does, if it had files before the stream. It lists each subfolder once.
+// matchFolders reuses the spelling of existing partition folders, if the output had files before the stream began.
+// It lists each subfolder once.
 func (e *epochs) matchFolders(ctx context.Context, files []*workpb.OutputFile) error {
 	if e.output.encoding.GetExisting() == nil {
 		return nil

@@ -27,7 +27,7 @@ func filesIn(t *testing.T, root string) func() Sink {
 	}
 }
 
-// The hidden folder is swapped with a link to the outside, again and again.
+// The progress folder is repeatedly swapped with a link that points outside the data roots.
 func TestEpochsStayBelowTheRoots(t *testing.T) {
 	root, outside := inMemory(t), t.TempDir()
 	hidden, link, open := filepath.Join(root, "_progress-job"), filepath.Join(root, "link"), filesIn(t, root)

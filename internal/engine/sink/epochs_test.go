@@ -22,7 +22,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hookedFiles calls a function before each change and each listing, which it may fail.
+// hookedFiles calls a function before each change and each listing. The function may make the operation fail.
 type hookedFiles struct {
 	files
 	before func() error
@@ -81,7 +81,7 @@ func onBothKinds(t *testing.T, test func(empty func() *streamOutput)) {
 
 func undisturbed() error { return nil }
 
-// open returns the folder as a job sees it. It calls before ahead of each operation.
+// open returns the folder as a job sees it. The function before is called ahead of each operation.
 func (s *streamOutput) open(job *workpb.JobContext, before func() error) FileTarget {
 	to := In(nil, job)
 	switch f := to.(type) {
@@ -89,7 +89,7 @@ func (s *streamOutput) open(job *workpb.JobContext, before func() error) FileTar
 		f.roots = hookedFiles{f.roots, before}
 	case *bucketFolder:
 		f.bucket, f.refused = hooked{s.objects, before}, nil
-		f.fits = true // a look would go to the real bucket
+		f.fits = true // skip the folder check, which would access a real bucket
 	}
 	return to
 }
@@ -106,7 +106,7 @@ func (s *streamOutput) epoch(n int) *Results {
 	return &Results{Records: []arrow.RecordBatch{batch}}
 }
 
-// paddedMark returns the mark of an epoch, with about that many bytes that can't be compressed.
+// paddedMark returns the mark of an epoch, padded with about the given number of incompressible bytes.
 func paddedMark(n, bytes int) []byte {
 	padding := make([]byte, bytes)
 	rand.Read(padding)
@@ -119,7 +119,8 @@ func epochOf(mark []byte) int {
 	return n
 }
 
-// writeUpTo is a new writer that continues after the last mark. Each manifest has several pieces.
+// writeUpTo starts a new writer, which continues after the last mark and commits the epochs up to last. Each
+// manifest has several pieces.
 func (s *streamOutput) writeUpTo(last int, before func() error) error {
 	to := s.writer(before)
 	mark, err := to.Fence(s.Context())
@@ -143,7 +144,8 @@ func (s *streamOutput) contents() map[string]string {
 	return all
 }
 
-// wantEpochs checks that the folder holds some epochs once, and beside them only a few empty files.
+// wantEpochs checks that the folder holds each epoch from first to last exactly once, and otherwise only a few
+// empty files.
 func (s *streamOutput) wantEpochs(first, last int, when ...any) {
 	s.Helper()
 	var got, want, empty []string
@@ -179,13 +181,14 @@ func atOperation(at int, do func() error) func() error {
 
 func killWriter() error { return errors.New("killed") }
 
-// One writer dies or freezes at each operation, while the next one runs up to one of its own.
+// The first writer dies or freezes at each of its operations in turn. Meanwhile a second writer runs, and is
+// killed at one of its own operations.
 func TestEpochsStopAnywhere(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	onBothKinds(t, func(empty func() *streamOutput) {
 		for _, fate := range []func() error{killWriter, undisturbed} {
 			for first, reached := 0, true; reached; first++ {
-				for second, killed := first%4, true; killed; second += 4 { // all would take seconds
+				for second, killed := first%4, true; killed; second += 4 { // trying every operation would take seconds
 					s := empty()
 					reached, killed = false, false
 					err := s.writeUpTo(2, atOperation(first, func() error {

@@ -13,14 +13,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A job can't tell whether another job's commit was killed, or still runs. So it finishes that commit, which is
-// right in both cases. It undoes only a commit that can't be finished.
+// A job can't tell whether another job's commit was killed or is still running. So it finishes the other commit,
+// which is correct in both cases. It undoes a commit only if the commit can't be finished.
 
 // finisher is a folder that may hold unfinished commits.
 type finisher interface {
 	// stagedJobs lists the jobs that may have a staging folder here.
 	stagedJobs(ctx context.Context) ([]string, error)
-	// finish finishes a job's commit. It returns false if none had begun, or if it was undone.
+	// finish finishes a job's commit. It returns false if the commit had not begun or was undone.
 	finish(ctx context.Context, job string) (bool, error)
 }
 
@@ -43,7 +43,8 @@ func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
 	return f.finishAll(ctx, f, "")
 }
 
-// finishBeforeList finishes the commits that began while the job ran, unless the job's list can't depend on them.
+// finishBeforeList finishes the commits that other jobs began while this job ran. It is skipped if the job only
+// appends numbered files, because then its commit list doesn't depend on other commits.
 func (f *layout) finishBeforeList(ctx context.Context, in finisher) (err error) {
 	if onlyAdds := f.mode == appends && f.pattern == "" && !f.repair.isRetry(); !onlyAdds {
 		_, err = f.finishAll(ctx, in, f.job)
@@ -55,7 +56,7 @@ func (f *layout) finishAll(ctx context.Context, in finisher, except string) (fin
 	jobs, err := in.stagedJobs(ctx)
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == except }) {
 		switch done, err := in.finish(ctx, job); {
-		case f.mode == overwrites: // it replaces whatever is left
+		case f.mode == overwrites: // this job replaces whatever is left
 		case err != nil:
 			return nil, processor.Fatal("the commit of job %s to %s is unfinished, and must be finished first: fix this cause, and try again: %v", job, f.path, err)
 		case done && !f.repair.owns(job):

@@ -37,7 +37,8 @@ func shown(t *testing.T, entry string, o source.Options) (all string) {
 	return all
 }
 
-// checkReads reads an output in several ways wherever its commit stops. Each must show the first or the last state.
+// checkReads stops a commit at each step, and reads the output in several ways. Each read must show the state
+// before the commit or the state after it.
 func checkReads(t *testing.T, around string, commit func(stop func())) {
 	var mu sync.Mutex
 	seen := map[string][]string{}
@@ -126,7 +127,7 @@ func TestAStoppedCommitIsNotReadInABucket(t *testing.T) {
 
 func TestACommitRunsWhileItsFolderIsListed(t *testing.T) {
 	w := worldOf(t, commitCases["partitions"])
-	must(t, os.Symlink("nowhere", w.f.path+"/k=1.link")) // the reader meets it after k=1
+	must(t, os.Symlink("nowhere", w.f.path+"/k=1.link")) // the reader finds this link after k=1
 	commit := sync.OnceFunc(func() { must(t, w.place(w.f.roots)) })
 	if got := shown(t, w.f.path, source.Options{BrokenLink: func(string) { commit() }}); strings.Count(got, "part-j") != 2 {
 		t.Errorf("the reader shows %q", got)

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// files is the part of [roots.Roots] that a Folder uses. Tests wrap it to stop at any change.
+// files is the part of [roots.Roots] that a Folder uses. Tests wrap it to interrupt a commit at any change.
 type files interface {
 	CheckWritable(path string) error
 	Real(path string) (string, error)
@@ -35,18 +35,19 @@ type files interface {
 
 // Folder is a job's output folder on a file system.
 //
-// The staging folder lies inside the output folder, or beside it if that doesn't exist yet and can appear by
-// one rename. Every change of a commit moves something into or out of the staging folder. The commit ends by
-// removing that, so a late worker can change nothing.
+// The staging folder lies inside the output folder. If the output folder doesn't exist yet and one rename can
+// create it, the staging folder lies beside it. Every change that a commit makes moves something into or out of
+// the staging folder. The commit ends by removing the staging folder, so a late worker can change nothing.
 type Folder struct {
 	layout
 	*epochs
-	roots  files
-	origin roots.Origin // has the folder, unless it is nil; only Begin works then
+	roots files
+	// origin is the machine that has the folder, or nil if the folder is local. With an origin, only Begin works.
+	origin roots.Origin
 }
 
-// Check fails if the folder is a file, or if it has entries and the job needs it empty. Another job's
-// staging folder counts as an entry, because that job may still run. The job's own doesn't.
+// Check fails if the folder is a file, or if it has entries and the job needs it empty. Another job's staging
+// folder counts as an entry, because that job may still be running. This job's staging folder doesn't count.
 func (f *Folder) Check(ctx context.Context) error {
 	if _, err := f.ownOutput(ctx, f.walk); err != nil {
 		return err
@@ -75,7 +76,7 @@ func (f *Folder) Check(ctx context.Context) error {
 	return nil
 }
 
-// unusable describes an error of the folder. Another worker may retry, because it may have other roots,
+// unusable describes an error in accessing the folder. Another worker may retry, because it may have other roots,
 // mounts or permissions.
 func (f *Folder) unusable(what string, err error) error {
 	var outside *roots.Outside
@@ -117,7 +118,7 @@ func (f *Folder) CheckInputs(fragments []*workpb.Fragment) error {
 		if real, err := f.roots.Real(filepath.Dir(path)); err == nil {
 			path = filepath.Join(real, filepath.Base(path))
 		}
-		target, err := f.roots.Real(path) // a link elsewhere may lead there
+		target, err := f.roots.Real(path) // a link elsewhere may point into the folder
 		if inside(path) || err == nil && inside(target) {
 			return f.holdsInput(fragment.GetPath())
 		}

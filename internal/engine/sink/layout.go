@@ -47,7 +47,7 @@ func (m mode) shares() bool { return m != needsEmpty && m != overwrites }
 // removes reports whether the commit removes previous files.
 func (m mode) removes() bool { return m == overwrites || m == overwritesPartitions }
 
-// layout has the rules that folders and buckets share: the names of a job's files, and which other files its
+// layout has the rules that folders and buckets share: how a job's files are named, and which other files its
 // commit may touch. It changes no file.
 type layout struct {
 	path        string
@@ -64,14 +64,14 @@ type layout struct {
 	perRecord   bool         // the items are the result's records
 	namesRuns   bool         // the items are the runs of a program, and not the input files
 	namesLate   bool         // the items come from an earlier stage
-	inputs      string       // the folder from which {dir} starts
+	inputs      string       // the folder that {dir} is relative to
 	repair      repair
 	draft       *workpb.BookmarkDraft // nil without a bookmark
 	replaceable []string              // BookmarkDraft.replaceable_files, sorted
 
 	// These are set only for the folder of a table.
 	owner           string // see IsPartOf
-	suffix          string // of the marker
+	suffix          string // the end of the marker
 	keepsPartitions bool   // the files have the partition columns too
 }
 
@@ -103,14 +103,15 @@ func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 	}
 }
 
-// options returns how the job's files are encoded. Tell takes the notes.
+// options returns the options for encoding the job's files. The encoder passes its notes to tell.
 func (f *layout) options(tell func(*pb.Note)) format.EncoderOptions {
 	o := format.OptionsOf(f.encoding, tell)
 	o.KeepsPartitions = f.keepsPartitions
 	return o
 }
 
-// extensionOf returns the end of the names of numbered files. The plan is another worker's, so it is checked.
+// extensionOf returns the extension of numbered files. It validates the extension, because the plan comes from
+// another worker.
 func extensionOf(plan *workpb.Plan) string {
 	if jobspec.IsExtension(plan.GetPartExtension()) {
 		return plan.GetPartExtension()
@@ -118,7 +119,8 @@ func extensionOf(plan *workpb.Plan) string {
 	return cmp.Or(formats.Of(plan.GetResultFormat()).PartExtension, ".txt")
 }
 
-// partitionsOf returns the job's partition columns, or else those that the planner has found in the folder.
+// partitionsOf returns the job's partition columns. If the job names none, it returns the partition columns that
+// the planner found in the folder.
 func partitionsOf(job *workpb.JobContext) []string {
 	if own := job.GetSpec().GetSink().GetFiles().GetPartitionBy(); len(own) > 0 {
 		return own
@@ -138,8 +140,8 @@ func (f *layout) mayReplace(name string) bool {
 // hidden returns the staging folder's name.
 func (f *layout) hidden() string { return stagingPrefix + f.job }
 
-// receipt returns the name of an empty file that tells this job's success mark from another job's. It is ""
-// if the output files do that: their names have the job's ID, or are new to a shared folder.
+// receipt returns the name of an empty file that shows that the success mark belongs to this job. It returns "" if
+// the output files already show this, because their names include the job's ID or are new in a shared folder.
 func (f *layout) receipt(list *workpb.CommitList) string {
 	if f.draft != nil {
 		return markerFile(f.draft.GetMarker())
@@ -151,7 +153,8 @@ func (f *layout) receipt(list *workpb.CommitList) string {
 	return SuccessMark + "-" + f.job
 }
 
-// proof returns the files that show that this job's commit is complete, if a success mark is found after them.
+// proof returns the files that identify this job's commit. The commit is complete if a check finds these files
+// first and the success mark afterwards.
 func (f *layout) proof(list *workpb.CommitList) []*workpb.OutputFile {
 	if receipt := f.receipt(list); receipt != "" {
 		return []*workpb.OutputFile{{Name: receipt}}
@@ -208,8 +211,8 @@ func (f *layout) partName(i, n int) string {
 	return fmt.Sprintf("part-%s-%0*d%s%s", cmp.Or(f.draft.GetMarker().GetTag(), f.job), max(5, len(strconv.Itoa(n-1))), i, f.repairSuffix(n), f.extension)
 }
 
-// cleared returns the subfolders whose previous files the commit removes, in order. "" is the whole folder.
-// Aliases come from settleFolders.
+// cleared returns the sorted subfolders whose previous files the commit removes. "" stands for the whole folder.
+// The aliases are the result of settleFolders.
 func (f *layout) cleared(files []*workpb.OutputFile, aliases []string) []string {
 	folders := slices.Clone(aliases)
 	if !f.mode.shares() {
@@ -224,7 +227,7 @@ func (f *layout) cleared(files []*workpb.OutputFile, aliases []string) []string 
 	return slices.Compact(folders)
 }
 
-// isComplete reports whether an entry is a file as its worker wrote it.
+// isComplete reports whether an entry has the kind and size that its worker reported.
 func isComplete(info fs.FileInfo, file *workpb.OutputFile) bool {
 	return info.IsDir() == file.GetFolder() && (info.IsDir() || info.Size() == file.GetBytes())
 }

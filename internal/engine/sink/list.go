@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// List plans the commit of the winners' files, which are in source order. This worker must see each file
+// List plans the commit of the winning attempts' files, which are in source order. This worker must see each file
 // as it was written.
 func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	staging, err := f.find()
@@ -54,7 +54,7 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 		if missingIsNil(err) != nil {
 			return nil, fmt.Errorf("list the output folder: %w", err)
 		}
-		if list.Remove == nil { // the old success mark goes first
+		if list.Remove == nil { // the old success mark is removed first
 			list.Remove = [][]byte{[]byte(SuccessMark)}
 		}
 		for _, name := range others {
@@ -84,7 +84,8 @@ func (f *Folder) checkFree(staging string, files []*workpb.OutputFile) error {
 	return nil
 }
 
-// checkParents fails if a file or a link has the place of one of a name's folders. Checked remembers the others.
+// checkParents fails if a parent folder of name exists as a file or a link. It records the parents that it has
+// seen in checked, and skips them in later calls.
 func (f *Folder) checkParents(name string, checked map[string]bool) error {
 	for dir := filepath.Dir(name); dir != "." && !checked[dir]; dir = filepath.Dir(dir) {
 		checked[dir] = true

@@ -22,14 +22,14 @@ func (f *layout) Look(ctx context.Context, wanted pb.Format) (held *source.Held,
 	} else {
 		held, err = source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted, Replaced: f.isReplaced}.Look(ctx)
 	}
-	if errors.As(err, new(*roots.Outside)) { // the first write says so, with advice
+	if errors.As(err, new(*roots.Outside)) { // the first write reports this, with advice
 		return nil, nil
 	}
 	return held, err
 }
 
-// settleFolders checks staged files against the folder's, and gives them their subfolders. It returns the further
-// subfolders whose files the commit removes.
+// settleFolders checks that staged files fit the folder's existing files, and assigns their subfolders. If the job
+// overwrites partitions, it returns their aliases: existing subfolders that spell the same values differently.
 func (f *layout) settleFolders(ctx context.Context, staging string, files []*workpb.OutputFile) ([]string, error) {
 	if f.encoding == nil { // the plan describes no files to compare
 		return nil, nil
@@ -44,9 +44,9 @@ func (f *layout) settleFolders(ctx context.Context, staging string, files []*wor
 	return aliases, err
 }
 
-// lookAgain refuses staged files that don't fit the folder as it is now. Another job may have changed it since
-// the planner has looked, and a program's text shows its columns only once it is written. Staging is the path
-// of the staging folder.
+// lookAgain refuses staged files that don't fit the folder as it is now. The planner's check is not enough:
+// another job may have changed the folder since, and the columns of a program's text are known only once it is
+// written. The argument staging is the path of the staging folder.
 func (f *layout) lookAgain(ctx context.Context, staging string, files []*workpb.OutputFile) error {
 	if f.mode == needsEmpty {
 		return nil

@@ -21,18 +21,20 @@ import (
 )
 
 const (
-	// pieceBytes is how much of a manifest one name holds. A name may have 255 bytes.
+	// pieceBytes is how many bytes of a manifest one file name holds. A name may have 255 bytes.
 	pieceBytes = 150
-	// maxPieces is the most names of one manifest. A larger one is the content of a file.
+	// maxPieces limits the file names that one manifest is spread over. A larger manifest is stored as the content
+	// of a file.
 	maxPieces = 128
-	// maxManifestBytes limits what is read of a manifest, which other jobs' programs could have replaced.
+	// maxManifestBytes limits how much of a manifest is read, because another job's program could have replaced
+	// it.
 	maxManifestBytes = 256 << 20
 	// tagBytes is the length of a writer's tag.
 	tagBytes = 6
 )
 
-// manifest commits an epoch. It is stored in the names of empty files, because Polars refuses a folder that holds
-// any other file beside the data, even a hidden one.
+// manifest is the record that commits an epoch. It is stored in the names of empty files, because Polars refuses a
+// data folder that holds any other non-empty file, even a hidden one.
 type manifest struct {
 	files []*workpb.OutputFile
 	mark  []byte // nil before the first epoch
@@ -61,7 +63,7 @@ const (
 	writerEntry  entryKind = "writer" // announces a writer
 	stagedEntry  entryKind = "staged" // an output file
 	pieceEntry   entryKind = "piece"  // a piece of a manifest
-	lastEntry    entryKind = "last"   // its last piece; the only one of a large manifest, and then without text
+	lastEntry    entryKind = "last"   // the last piece; a large manifest has only this piece, without text
 	contentEntry entryKind = "large"  // holds a large manifest
 )
 
@@ -185,7 +187,7 @@ func (e *epochs) writeManifest(ctx context.Context, m *manifest) error {
 	return e.createEntries(ctx, nil, names...)
 }
 
-// readManifest reverses writeManifest. It refuses a manifest that names other files than this stream's.
+// readManifest reverses writeManifest. It refuses a manifest that names files that don't belong to this stream.
 func (e *epochs) readManifest(ctx context.Context, pieces progressEntries) (*manifest, error) {
 	var text bytes.Buffer
 	for _, piece := range pieces {

@@ -18,8 +18,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A folder names a bookmark by an empty file. That file is the receipt of the bookmark's last commit, and the next
-// commit removes it like any previous file.
+// In a folder, a bookmark's marker is an empty file. That file is also the receipt of the bookmark's last commit,
+// and the next commit removes it like any previous file.
 
 func markerFile(m *workpb.BookmarkMarker) string {
 	return source.BookmarkPrefix + bookmark.FormatMarker(m)
@@ -31,7 +31,7 @@ type markedFolder interface {
 	walk(ctx context.Context, visit func(string, time.Time)) error
 	// listMarkers sets only Markers.All.
 	listMarkers(ctx context.Context) (Markers, error)
-	// stagingOf returns a job's folder, and the marker of its staging folder; "" if it has none.
+	// stagingOf returns a job's Target and the marker of its staging folder. The marker is "" if there is none.
 	stagingOf(ctx context.Context, job string) (Target, string, error)
 }
 
@@ -101,7 +101,8 @@ func (f *bucketFolder) stagingOf(ctx context.Context, job string) (Target, strin
 	return other, marker, missingIsNil(err)
 }
 
-// rivalSuffix ends the staging markers of all jobs that want to replace the same bookmark's marker.
+// rivalSuffix returns the suffix of the job's staging marker. All jobs that want to replace the same bookmark's
+// marker share this suffix.
 func (f *layout) rivalSuffix() string {
 	if f.draft == nil {
 		return f.suffix
@@ -109,8 +110,8 @@ func (f *layout) rivalSuffix() string {
 	return "-" + bookmark.Prefix(f.draft.GetName())
 }
 
-// claim checks the markers before a commit's first change. An overwrite must remove all of them, or one would
-// outlast its rows.
+// claim checks the markers before a commit's first change. An overwrite must remove all markers, or a marker would
+// outlive its rows.
 func (f *layout) claim(ctx context.Context, in markedFolder, list *workpb.CommitList) error {
 	if f.draft != nil {
 		if err := f.stopRivals(ctx, in); err != nil {
@@ -132,8 +133,9 @@ func (f *layout) claim(ctx context.Context, in markedFolder, list *workpb.Commit
 	return nil
 }
 
-// stopRivals finishes or discards the other jobs that want to replace the same marker. They may use other stores. Of
-// two such jobs, at least one sees the other's staging folder or marker, so at most one succeeds.
+// stopRivals finishes or discards the commits of other jobs that want to replace the same marker. Those jobs may
+// use other stores. Of two rivals, at least one sees the other's staging folder or marker, so at most one
+// succeeds.
 func (f *layout) stopRivals(ctx context.Context, in markedFolder) error {
 	jobs, err := in.stagedJobs(ctx)
 	if err != nil {
@@ -185,8 +187,8 @@ func (f *layout) listReplaced(ctx context.Context, walk walkFunc, list *workpb.C
 	return nil
 }
 
-// prepare makes the checks that precede a commit's record. After that, a bookmark's file counts as placed once it has
-// left the staging folder, because consumers may move it away.
+// prepare runs the checks that must pass before a commit writes its record. Once the record exists, a bookmark's
+// file counts as placed if it has left the staging folder, because consumers may move it out of the output folder.
 func (f *Folder) prepare(ctx context.Context, staging string, list *workpb.CommitList) error {
 	hasBegun := func() bool { return f.exists(filepath.Join(staging, source.RecordName)) }
 	if hasBegun() {
@@ -196,7 +198,7 @@ func (f *Folder) prepare(ctx context.Context, staging string, list *workpb.Commi
 	if err == nil && f.draft != nil {
 		err = f.checkFiles(ctx, staging, list.GetFiles())
 	}
-	if err != nil && hasBegun() { // the checks have met the changes of another try
+	if err != nil && hasBegun() { // another try's changes made the checks fail
 		return nil
 	}
 	return err

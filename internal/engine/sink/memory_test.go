@@ -88,7 +88,7 @@ func (m *mapBucket) Delete(_ context.Context, keys ...string) error {
 	return nil
 }
 
-// hooked calls a function before each request, which it may fail.
+// hooked calls a function before each request. The function may make the request fail.
 type hooked struct {
 	bucket.Bucket
 	before func() error

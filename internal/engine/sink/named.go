@@ -24,10 +24,10 @@ type namedStager interface {
 	stager
 	// take stages a file or a folder that a program has made, and returns its size in bytes.
 	take(from fs.FS, name, as string) (int64, error)
-	// claim reports whether the output folder has a name. Unless item is empty, it first reserves the name for
-	// that item, and fails if another item of the job has done so.
+	// claim reports whether name exists in the output folder. Unless item is empty, it first reserves the name for
+	// that item, and fails if another item of the job has reserved it.
 	claim(name, item string) (exists bool, _ error)
-	// publish gives a staged file its name at once, unless that is taken.
+	// publish moves a staged file to its final name at once, unless the name is taken.
 	publish(file *workpb.OutputFile) error
 }
 
@@ -100,11 +100,11 @@ func (w namedWriter) Finish() (*workpb.Output, error) {
 	return out, w.staging.publish(w.info)
 }
 
-// claimsName is the entry of the staging folder with the reserved names. On a file system, it also shows that the
-// job may publish files.
+// claimsName is the entry of the staging folder that holds the reserved names. On a file system, its presence also
+// shows that the job may publish files.
 const claimsName = "claims"
 
-// digest returns a text of maxWordBytes that stands for a name or an item.
+// digest returns a hash of a name or an item. It is maxWordBytes long.
 func digest(text string) string { return fmt.Sprintf("%x", sha256.Sum256([]byte(text))) }
 
 func claimedTwice(name, item string) error { return sameName(name, "an earlier item", item) }
@@ -137,7 +137,7 @@ func (d diskOutput) claim(name, item string) (bool, error) {
 	if err := d.mayPublish(name); err != nil {
 		return false, err
 	}
-	// Items share their folders, but no item's name may be another's folder.
+	// Items may share parent folders, but one item's name must not be a parent folder of another item.
 	for part, owner := name, digest(item); item != "" && part != "."; part, owner = filepath.Dir(part), "folder" {
 		claims := filepath.Join(d.folder, claimsName, digest(part))
 		if err := d.roots.MkdirAll(filepath.Join(claims, owner)); err != nil {
@@ -202,7 +202,8 @@ func (b bucketOutput) take(from fs.FS, name, as string) (int64, error) {
 	})
 }
 
-// FolderInBucket is the error for a folder at {out}, which could not appear in a bucket at once.
+// FolderInBucket is the error text for a program that makes a folder at {out}. A folder can't appear in a bucket
+// atomically.
 const FolderInBucket = "{out} is a folder, but a bucket takes one file for each item: pack it with tar, or write to a local folder"
 
 func (b bucketOutput) claim(name, item string) (bool, error) {
@@ -216,8 +217,8 @@ func (b bucketOutput) claim(name, item string) (bool, error) {
 
 func (bucketOutput) publish(*workpb.OutputFile) error { return nil }
 
-// published is the target of a job that skips existing outputs. Its files are in place before its commit. It leaves
-// no success mark, because the folder is no job's result.
+// published is the target of a job that skips existing outputs. The job's files are in place before its commit. It
+// writes no success mark, because the folder is not the result of a single job.
 type published struct{ FileTarget }
 
 // List implements Target.

@@ -21,7 +21,7 @@ const maxNameBytes = 255
 
 // Named is the output file of an item.
 type Named struct {
-	// Name is relative to the output folder. Item is for messages.
+	// Name is relative to the output folder. Item describes the item in error messages.
 	Name, Item string
 }
 
@@ -104,7 +104,7 @@ func (f *layout) existing(ctx context.Context, outputs []Named, has func(context
 	return found, err
 }
 
-// CommonFolder returns the deepest folder that holds all folders. It is "" if they are in different buckets.
+// CommonFolder returns the deepest folder that contains all given folders, or "" if they are in different buckets.
 func CommonFolder(folders iter.Seq[string]) string {
 	common := ""
 	for folder := range folders {
@@ -117,13 +117,13 @@ func CommonFolder(folders iter.Seq[string]) string {
 	return common
 }
 
-// within reports whether a path is a folder or lies below it.
+// within reports whether path equals folder or lies below it.
 func within(path, folder string) bool {
 	_, ok := location.Inside(folder, path)
 	return ok
 }
 
-// ValuesOf returns the values of the placeholders for the input file with an index. {dir} starts from the folder.
+// ValuesOf returns the placeholder values for an input file and its index. {dir} is relative to folder.
 func ValuesOf(input *workpb.Fragment, index int, folder string) placeholder.Values {
 	given := location.WithoutQuery(cmp.Or(input.GetName(), input.GetPath()))
 	return placeholder.Values{Whole: []string{given}, Paths: true, Dir: placeholder.DirOf(input.GetPath(), folder), Number: int64(index) + 1}

@@ -57,7 +57,7 @@ func TestNamesThatCantBe(t *testing.T) {
 	}
 }
 
-// An input without a result has its file, too.
+// An input with an empty result gets a file too.
 func TestEachInputHasItsFile(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{stem}.txt"})
 	w, err := f.Begin(t.Context(), "w", "1", []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/a.html"}}})

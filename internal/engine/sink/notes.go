@@ -18,11 +18,12 @@ type ColumnChecker interface {
 
 // Noter is a Writer that may change values.
 type Noter interface {
-	// OnNote sets the function that takes the notes about such changes. Call it before the first write.
+	// OnNote sets the function that receives notes about changed values. Call it before the first write.
 	OnNote(func(*pb.Note))
 }
 
-// JSONLines returns each row as a line of JSON. Unless note is nil, it gets the notes that a JSON file would get.
+// JSONLines returns each row as a line of JSON. If note is not nil, it receives the notes that writing a JSON file
+// would produce.
 func JSONLines(batch arrow.RecordBatch, note func(*pb.Note)) []byte {
 	var lines bytes.Buffer // neither a buffer nor this encoder can fail
 	encoder, _ := format.NewEncoder(pb.Format_FORMAT_JSON, &lines, batch.Schema(), format.EncoderOptions{Note: note})

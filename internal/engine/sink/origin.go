@@ -15,7 +15,7 @@ import (
 
 // originStager is the stager of a Folder on a host of `run --ssh`. The origin calls Stage for each file.
 type originStager struct {
-	ctx    context.Context // the attempt's
+	ctx    context.Context // the attempt's context
 	origin roots.Origin
 	folder *layout
 	file   io.WriteCloser
@@ -71,8 +71,8 @@ func (o *originStager) abandon([]*workpb.OutputFile) {}
 // attemptFile matches the names of attempts' files, and none of the staging folder's own entries.
 var attemptFile = regexp.MustCompile(`^[0-9a-f]+-[0-9]+-[0-9]+(\.[0-9]+)?$`)
 
-// stagerFor returns the stager for a host's request. The host is not trusted: it reaches only a staging folder whose
-// marker it knows.
+// stagerFor returns the stager for a host's request. The host is not trusted, so it must know a staging folder's
+// marker to access the folder.
 func stagerFor(file roots.Staged, namesFile bool) (diskOutput, error) {
 	f := &Folder{layout: layout{path: file.Folder, job: file.Job, marker: file.Marker}, roots: (*roots.Roots)(nil)}
 	if !isPlainName(file.Job) || namesFile && !attemptFile.MatchString(file.Name) {

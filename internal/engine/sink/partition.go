@@ -74,8 +74,9 @@ func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error 
 	})
 }
 
-// eachRun calls take for each run [from, to) of rows that belong in one folder. Stored is the batch without its
-// partition columns, unless the existing files have them too. The folder ends in a slash, and is valid only during the call.
+// eachRun calls take for each run [from, to) of rows that belong in one folder. The argument stored is the batch
+// without its partition columns, unless the existing files include these columns. The argument folder ends in a
+// slash, and is valid only during the call.
 func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, take func(folder []byte, stored arrow.RecordBatch, from, to int) error) error {
 	batch, err := o.FitPartitions(batch)
 	if err != nil {
@@ -115,7 +116,8 @@ func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOpti
 	return take(current, stored, from, int(batch.NumRows()))
 }
 
-// without returns a batch without some of its columns, whose types its schema records. The caller releases it.
+// without returns a batch without the dropped columns. Their types are recorded in the schema's metadata. The
+// caller releases the result.
 func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
 	var fields, folders []arrow.Field
 	var columns []arrow.Array
@@ -166,8 +168,9 @@ func (p *partitioner) endFile() error {
 	return p.encoder.Close()
 }
 
-// isPartition reports whether a partition step of this job could have named a folder. A job without partition
-// columns has only the folder ".". A folder that exists already may have any spelling.
+// isPartition reports whether a partition step of this job could have produced the folder name. A job without
+// partition columns has only the folder ".". Set anySpelling for an existing folder, which may spell its values
+// differently.
 func (f *layout) isPartition(folder string, anySpelling bool) bool {
 	if len(f.partitionBy) == 0 {
 		return folder == "."
@@ -192,8 +195,8 @@ func (f *layout) checkFolders(files []*workpb.OutputFile) error {
 	return nil
 }
 
-// checkCase fails if the file system ignores case, and so would mix a file's partition with another, new or old.
-// Probe is a path that exists, and whose name has lower-case letters.
+// checkCase fails if the file system ignores case and would therefore merge a file's partition with another new or
+// existing partition. The probe must be an existing path whose name has lower-case letters.
 func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
 	if hasValues := len(f.partitionBy) > 0 || f.perRecord; !hasValues || !f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
 		return nil

@@ -24,8 +24,8 @@ import (
 // maxSiblings limits the subfolders of one folder that a commit compares with its partitions.
 const maxSiblings = 1_000_000
 
-// match moves files to the existing folders of their values, however those are spelled. It returns the
-// further folders with the same values, each with a final slash.
+// match assigns each file to the existing folder for its partition values, however that folder spells them. It
+// returns the aliases: other existing folders with the same values, each with a final slash.
 func (m *matcher) match(ctx context.Context, files []*workpb.OutputFile) (aliases []string, _ error) {
 	if len(m.partitionBy) == 0 || !m.mode.shares() {
 		return nil, nil
@@ -76,7 +76,7 @@ type siblings struct {
 	isText bool              // readers take the names for text
 }
 
-// below returns the subfolders of some parents that have the value in a new folder's name.
+// below returns the subfolders of parents that stand for the same partition value as the new folder name.
 func (m *matcher) below(ctx context.Context, parents []string, level int, name string) (found []string, err error) {
 	for _, parent := range parents {
 		if m.listed[parent] == nil {
@@ -107,7 +107,7 @@ func (m *matcher) replacesIntegers(column string) bool {
 	return m.mode == overwritesPartitions && c != nil && arrow.IsInteger(reader.TypeOf(c.GetType()).ID())
 }
 
-// escapedIn returns the part of a folder's name after the column.
+// escapedIn returns the escaped value in a folder name of the form column=value.
 func escapedIn(name string) string {
 	_, escaped, _ := strings.Cut(name, "=")
 	return escaped
@@ -138,8 +138,9 @@ func (m *matcher) list(ctx context.Context, parent, column string) (*siblings, e
 	return s, nil
 }
 
-// isSame decides whether two names with the same format.Value are one partition. In a column of text, 1.1 and
-// 1.10 are not. If it is open whether the column is text, a job that would delete the old folder is refused.
+// isSame decides whether two folder names with the same format.Value are one partition. For example, 1.1 and 1.10
+// are different partitions in a text column. If it is unclear whether the column is text, isSame refuses a job
+// that would delete the old folder.
 func (m *matcher) isSame(column string, among *siblings, old, name string) (bool, error) {
 	oldText, _ := format.FolderText(escapedIn(old))
 	text, _ := format.FolderText(escapedIn(name))
@@ -172,7 +173,7 @@ func (f *layout) valuesOf(name string, zone *time.Location) (key string) {
 	return key
 }
 
-// inPartitionsOf returns the test for the names that may lie in a partition of some files.
+// inPartitionsOf returns a function that reports whether a name may lie in the same partition as one of the files.
 func (f *layout) inPartitionsOf(files []*workpb.OutputFile) func(name string) bool {
 	if f.mode != overwritesPartitions || len(f.partitionBy) == 0 {
 		return func(string) bool { return false }

@@ -23,8 +23,8 @@ func partitionUnsorted(batch arrow.RecordBatch, partitionBy []string, o format.E
 	return err
 }
 
-// concatenated replaces batches by one, since each costs an encoder time. It returns them unchanged if Arrow
-// can't concatenate one of their types.
+// concatenated joins batches into one, because an encoder has a fixed cost per batch. It returns the batches
+// unchanged if Arrow can't concatenate one of their types.
 func concatenated(batches []arrow.RecordBatch) []arrow.RecordBatch {
 	if len(batches) == 1 {
 		return batches

@@ -43,7 +43,7 @@ func (f *Folder) place(ctx context.Context, list *workpb.CommitList) error {
 	if f.wasUndone(list) {
 		return processor.Fatal("another job has undone or replaced the commit to %s: run this job again", f.path)
 	}
-	if err := f.Discard(ctx); err != nil { // the job's end removes the rest
+	if err := f.Discard(ctx); err != nil { // the cleanup at the job's end removes the rest
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
 	}
 	return nil
@@ -91,7 +91,7 @@ func (f *Folder) appear(ctx context.Context, staging string, list *workpb.Commit
 	return nil
 }
 
-// close ends the commit once all files are in place. Until then, Discard undoes it.
+// close ends the commit once all files are in place. Before close, Discard undoes the commit.
 func (f *Folder) close() error {
 	inside, beside := f.stagingPaths()
 	for _, staging := range []string{inside, beside} {
@@ -110,7 +110,7 @@ func (f *Folder) close() error {
 	return nil
 }
 
-// wasUndone reports, after close, whether the staging folder was taken away instead of closed.
+// wasUndone reports whether Discard removed the staging folder before close could rename it. Call it after close.
 func (f *Folder) wasUndone(list *workpb.CommitList) bool {
 	inside, beside := f.stagingPaths()
 	if f.exists(inside+closedSuffix) || f.exists(beside+closedSuffix) {
@@ -119,8 +119,9 @@ func (f *Folder) wasUndone(list *workpb.CommitList) bool {
 	return f.exists(inside+source.UndoneSuffix) || !f.succeeded(f.path, list)
 }
 
-// previous divides the entries that a commit removes or replaces. Marks, other jobs' staging folders and entries
-// with the names of new ones must go before the new files come. The rest goes last.
+// previous divides the entries that a commit removes or replaces into two groups. The group inTheWay must be
+// removed before the new files are placed: marks, other jobs' staging folders, and entries with the name of a new
+// entry. The rest is removed last.
 func (f *Folder) previous(list *workpb.CommitList) (inTheWay, rest []string) {
 	needed := map[string]bool{} // in lower case, because a file system may ignore case
 	for _, file := range list.GetFiles() {
@@ -144,14 +145,14 @@ func (f *Folder) previous(list *workpb.CommitList) (inTheWay, rest []string) {
 	return inTheWay, rest
 }
 
-// moveAway moves entries of the output folder into a folder in the staging folder. Then it renames that, so
-// that a late worker can move no more.
+// moveAway moves the named entries of the output folder into a subfolder of the staging folder. It then renames
+// the subfolder, so that a late worker can't move anything else into it.
 func (f *Folder) moveAway(ctx context.Context, names []string, to string) error {
 	if f.isLink(to) {
 		return f.forged(to)
 	}
 	for i, name := range names {
-		if _, err := f.roots.Lstat(filepath.Join(f.path, name)); errors.Is(err, syscall.ENOTDIR) || f.crossesLink(name) { // a parent is no folder
+		if _, err := f.roots.Lstat(filepath.Join(f.path, name)); errors.Is(err, syscall.ENOTDIR) || f.crossesLink(name) { // a parent is not a folder
 			continue
 		}
 		err := f.roots.Rename(filepath.Join(f.path, name), filepath.Join(to, removedAs(i, name)))
@@ -162,7 +163,8 @@ func (f *Folder) moveAway(ctx context.Context, names []string, to string) error 
 	return existingIsNil(missingIsNil(f.roots.Rename(to, to+closedSuffix)))
 }
 
-// removedAs returns a flat name for a previous file, because a commit may not create folders there.
+// removedAs returns the name under which a previous file is moved away. The name has no slashes, because a commit
+// may not create folders at the destination.
 func removedAs(i int, name string) string {
 	flat := strings.ReplaceAll(name, "/", "-")
 	const fits = 200 // bytes, of the 255 that a name may have
@@ -180,7 +182,7 @@ func missingIsNil(err error) error {
 func (f *Folder) arrange(ctx context.Context, staging, to string, list *workpb.CommitList) error {
 	made := map[string]bool{".": true}
 	for _, file := range list.GetFiles() {
-		if !made[filepath.Dir(file.GetName())] && f.crossesLink(file.GetName()) { // an honest list has removed the link
+		if !made[filepath.Dir(file.GetName())] && f.crossesLink(file.GetName()) { // a valid list would have removed the link
 			return f.forged(file.GetName())
 		}
 		if err := f.makeParents(file.GetName(), staging, to, made); err != nil {
@@ -194,8 +196,8 @@ func (f *Folder) arrange(ctx context.Context, staging, to string, list *workpb.C
 	return nil
 }
 
-// makeParents creates a file's parent folders. Each is made in the staging folder and then moved, so that
-// a late worker creates none.
+// makeParents creates a file's parent folders. Each folder is made in the staging folder and then moved, so that a
+// late worker can't create any.
 func (f *Folder) makeParents(name, staging, to string, made map[string]bool) error {
 	folder := filepath.Dir(name)
 	if made[folder] {
@@ -210,7 +212,7 @@ func (f *Folder) makeParents(name, staging, to string, made map[string]bool) err
 	if err == nil || errors.Is(err, fs.ErrExist) {
 		err = f.roots.Rename(empty, filepath.Join(to, folder))
 	}
-	if f.isLink(filepath.Join(to, folder)) { // it was planted in the staging folder
+	if f.isLink(filepath.Join(to, folder)) { // someone planted a link in the staging folder
 		return f.forged(folder)
 	}
 	return existingIsNil(missingIsNil(err))
@@ -256,7 +258,7 @@ func (f *Folder) checkPlaced(ctx context.Context, staging, to string, list *work
 	for _, file := range list.GetFiles() {
 		path := filepath.Join(to, file.GetName())
 		if info, err := f.roots.Stat(path); err != nil || !isComplete(info, file) {
-			if f.draft != nil && f.exists(staging) && !f.isStaged(staging, file) { // a reader has taken it
+			if f.draft != nil && f.exists(staging) && !f.isStaged(staging, file) { // a consumer has taken the file
 				continue
 			}
 			return processor.InputGone("the output file %s that worker %s wrote is gone from %s", file.GetName(), file.GetWorker(), f.path)
@@ -283,8 +285,8 @@ func (f *Folder) sync(folder string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// succeeded reports whether a folder has this job's success mark. A commit removes the old mark before it
-// places any file, so the mark is looked for last. One output file proves nothing: another job may have
+// succeeded reports whether a folder has this job's success mark. It looks for the mark last, because a commit
+// removes the old mark before it places any file. Finding one output file is not enough: another job may have
 // overwritten the folder in the middle of this commit.
 func (f *Folder) succeeded(folder string, list *workpb.CommitList) bool {
 	lacks := func(file *workpb.OutputFile) bool {

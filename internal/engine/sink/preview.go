@@ -39,7 +39,7 @@ func Preview(ctx context.Context, r *roots.Roots, job *workpb.JobContext, splits
 type preview struct {
 	ctx      context.Context
 	files    *pb.FileSink
-	existing FileTarget // nil unless a dry run skips the outputs that it holds
+	existing FileTarget // set only if a dry run skips existing outputs
 	printed  io.Writer
 	name     string
 }

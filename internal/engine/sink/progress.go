@@ -20,7 +20,8 @@ const progressPrefix = "_progress-"
 func (f *layout) progressName() string { return progressPrefix + f.job }
 
 // isProgress reports whether a name is, or lies in, any stream's progress folder. A job that overwrites the output
-// folder leaves those alone: the stream may still run, and would write records twice without its mark.
+// folder leaves progress folders alone: the stream may still be running, and would write records twice without its
+// mark.
 func isProgress(name string) bool { return strings.HasPrefix(name, progressPrefix) }
 
 // progressFolder has the operations that epochs need of a file system or a bucket.
@@ -64,7 +65,8 @@ func (d diskProgress) open(ctx context.Context) error {
 	return f.sync(f.path)
 }
 
-// stager has a small buffer, because most of its files are empty, and encoders write large pieces.
+// stager returns a stager with a small buffer, because most progress files are empty, and encoders write large
+// pieces.
 func (d diskProgress) stager(context.Context) stager {
 	return syncingStager{&diskStager{Writer: bufio.NewWriter(nil), roots: d.folder.roots, folder: d.path("")}, d.folder}
 }

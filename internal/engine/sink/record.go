@@ -23,14 +23,14 @@ import (
 // maxRecordBytes limits the size of a record.
 const maxRecordBytes = 1 << 30
 
-// record describes a commit that has begun to change its folder. It lies in the staging folder, where it stops
-// readers. With it, any process can finish or undo the commit.
+// record describes a commit that has begun to change its folder. It is stored in the staging folder, and readers
+// refuse the output while it exists. Any process can use the record to finish or undo the commit.
 type record struct {
 	Mode        mode
 	Marker      string
 	Pattern     string
 	Retriable   bool
-	Bookmark    string // its marker
+	Bookmark    string // the bookmark's marker
 	Replaceable []string
 	List        []byte // an encoded CommitList
 }
@@ -43,8 +43,8 @@ func (f *layout) encodeRecord(list *workpb.CommitList) ([]byte, error) {
 	return json.Marshal(record{f.mode, f.marker, f.pattern, f.repair.mayFollow, bookmark.FormatMarker(f.draft.GetMarker()), f.replaceable, encoded})
 }
 
-// decodeRecord returns the layout and the list of this job's commit. It refuses names that fail isInside, and
-// output in the staging folder.
+// decodeRecord returns the layout and the list of this job's commit. It refuses names for which isInside is false,
+// and output names that lie in the staging folder.
 func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, *workpb.CommitList, error) {
 	var r record
 	own := map[string]bool{strings.ToLower(f.hidden()): true, strings.ToLower(f.hidden()) + source.UndoneSuffix: true}
@@ -125,7 +125,8 @@ func (f *bucketFolder) readRecord(ctx context.Context) (_ *bucketCommit, err err
 	return c, err
 }
 
-// emptyRecord ends a commit whose staging folder stays. It needs no permission to delete.
+// emptyRecord ends a commit by overwriting its record with an empty object, for when the staging folder remains.
+// This needs no permission to delete.
 func (f *bucketFolder) emptyRecord(ctx context.Context) error {
 	return missingIsNil(f.copyOut(ctx, &workpb.OutputFile{Aside: emptyName, Name: f.hidden() + "/" + source.RecordName}))
 }

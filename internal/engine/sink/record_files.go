@@ -38,14 +38,14 @@ func NewFilesStep(job *workpb.JobContext) processor.Step {
 	})
 }
 
-// recordFiles names and writes the files of the output format files.
+// recordFiles names and writes the files of a job whose output format is "files".
 type recordFiles struct {
 	pattern string
 	inputs  string // see spelledFolder; empty if the input's records are not files
 }
 
-// spelledFolder returns the common start of a source's paths, spelled as in the column path. For a single file,
-// it is that file.
+// spelledFolder returns the common folder of a source's paths, spelled as in the "path" column. For a single file,
+// it returns that file.
 func spelledFolder(paths []string) string {
 	var starts []string
 	for _, path := range paths {
@@ -58,7 +58,8 @@ func spelledFolder(paths []string) string {
 	return CommonFolder(slices.Values(starts))
 }
 
-// dirOf returns the value of {dir} for a record's path. A path from the input loses the input's folder.
+// dirOf returns the value of {dir} for a record's path. If the path comes from the input, the input's folder is
+// stripped from it.
 func (r recordFiles) dirOf(path string) string {
 	dir := location.Dir(path)
 	if r.inputs == "" {
@@ -78,7 +79,7 @@ func (r recordFiles) write(ctx context.Context, batch arrow.RecordBatch, out pro
 	if err != nil {
 		return err
 	}
-	if r.pattern == jobspec.PathPattern { // columns such as name must not take the place of the path's parts
+	if r.pattern == jobspec.PathPattern { // a column such as "name" must not override a part of the path
 		for i := range names {
 			if names[i] != pathColumn {
 				names[i] = ""
@@ -127,7 +128,7 @@ func (r recordFiles) nameOf(names placeholder.Names, columns []string) (string, 
 	return name, checkName(name, "a record")
 }
 
-// contentColumn returns the one column of bytes, or else the column content.
+// contentColumn returns the batch's only column of bytes, or else the column named "content".
 func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error) {
 	var found []string
 	for i, column := range batch.Columns() {
@@ -160,7 +161,7 @@ func writeRecordFile(out processor.Output, name string, content arrow.Array, row
 	}
 	if files, ok := out.(*fileWriter); ok { // a replay gets the content of all files as one output
 		if err = files.beginFile(name); err == nil {
-			err = files.open(data) // an empty file has no first byte
+			err = files.open(data) // Write opens a file only at its first byte, so open it here
 		}
 	}
 	if err == nil {

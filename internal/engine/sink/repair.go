@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// repair lets a retry find the files of its job's earlier commits, whose names have the CommitName.
+// repair lets a retry find the files that its job committed earlier. Their names include the CommitName.
 type repair struct {
 	id        string           // the job's ID
 	files     map[string]int64 // the number of files of each commit that the coordinator knows, by CommitName
@@ -29,14 +29,15 @@ type repair struct {
 // isRetry reports whether the job has committed before.
 func (r repair) isRetry() bool { return len(r.files) > 0 }
 
-// knows reports whether the coordinator has learned of a commit. It hasn't if a retry failed after its commit.
+// knows reports whether the coordinator knows of a commit. The coordinator misses a commit if a retry fails after
+// making it.
 func (r repair) knows(commit string) bool {
 	_, known := r.files[commit]
 	return known
 }
 
 func repairOf(job *workpb.JobContext) repair {
-	if job.GetSpec().GetIncremental() { // its retry is a further commit of its bookmark
+	if job.GetSpec().GetIncremental() { // a retry is just another commit of the bookmark
 		return repair{}
 	}
 	if modeOf(job) == skipsExisting { // the files themselves show what is missing
@@ -52,7 +53,8 @@ func repairOf(job *workpb.JobContext) repair {
 	return r
 }
 
-// CommitName returns a job's ID with its retry number. A retry's cleanup must not touch the next retry's files.
+// CommitName returns a job's ID with its retry number. The number keeps one retry's cleanup from touching the next
+// retry's files.
 func CommitName(id string, retry uint32) string {
 	if retry == 0 {
 		return id
@@ -60,7 +62,8 @@ func CommitName(id string, retry uint32) string {
 	return fmt.Sprint(id, retryInfix, retry)
 }
 
-// modeOf returns a job's mode. A retry shares its folder, because other jobs may have added to it since.
+// modeOf returns a job's mode. A retry always shares its folder, because other jobs may have added files since the
+// first run.
 func modeOf(job *workpb.JobContext) mode {
 	m := mode(job.GetSpec().GetSink().GetFiles().GetIfExists())
 	addsByDefault := job.GetSpec().GetIncremental() && m == needsEmpty
@@ -70,12 +73,13 @@ func modeOf(job *workpb.JobContext) mode {
 	return m
 }
 
-// ModeOf returns what a job's commit does with the rows that its output has.
+// ModeOf returns what a job's commit does with the existing rows of its output.
 func ModeOf(job *workpb.JobContext) pb.IfExists { return pb.IfExists(modeOf(job)) }
 
-// repairSuffix ends the names of a retry's n files. A retry can fail after its commit, so that the coordinator
-// doesn't know them. The count shows the next retry whether they are complete. The marker keeps its names
-// apart, because it has the same number if a power failure has undone the end of a run's log.
+// repairSuffix returns the suffix for the names of a retry's n files. A retry can fail after its commit, and then
+// the coordinator doesn't know its files. So the suffix includes n, which tells the next retry whether all files
+// are there. The suffix also includes a part of the marker, because two retries get the same number if a power
+// failure has lost the end of a run's log.
 func (f *layout) repairSuffix(n int) string {
 	if !f.repair.isRetry() {
 		return ""
@@ -88,13 +92,14 @@ var partPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`^part-(.+)-[0-9]{5,}(?:-of-([0-9]+)-\w{4})?\.`)
 })
 
-// owns reports whether this is a retry, and a CommitName is one of its job's.
+// owns reports whether this is a retry, and commit is a CommitName of the same job.
 func (r repair) owns(commit string) bool {
 	hasJobID := commit == r.id || strings.HasPrefix(commit, r.id+retryInfix)
 	return r.knows(commit) || r.isRetry() && hasJobID
 }
 
-// mayRemove reports whether a retry removes a file: one that it replaces, or that a failed retry has left.
+// mayRemove reports whether a retry removes a file, either because it replaces the file or because a failed retry
+// left it.
 func (r repair) mayRemove(name string) bool {
 	if !r.isRetry() {
 		return false
@@ -106,13 +111,13 @@ func (r repair) mayRemove(name string) bool {
 	return r.owns(part[1]) && (r.replaces || !r.knows(part[1]))
 }
 
-// retryNeedsReceipt reports whether a commit's files can't tell a retry that the output is still the job's, or
-// which partitions are older than the job.
+// retryNeedsReceipt reports whether a later retry needs a receipt from this commit. It does if the commit's files
+// can't show that the output is still the job's, or which partitions are older than the job.
 func (f *layout) retryNeedsReceipt(files int64) bool {
 	return f.pattern != "" || files == 0 || f.mode == overwritesPartitions
 }
 
-// walkFunc calls visit with each file below a folder, except staged ones. Unlike source.Entries, it follows no
+// walkFunc calls visit for each file below a folder, except staged files. Unlike source.Entries, it follows no
 // links, because a retry deletes some of these files.
 type walkFunc func(ctx context.Context, visit func(name string, modified time.Time)) error
 
@@ -125,7 +130,7 @@ type earlierFiles struct {
 	hasUnknownCommit bool
 }
 
-// add takes a file of the folder, if it is a receipt or a numbered file of the job.
+// add records a file if it is a receipt or a numbered file of the job.
 func (e *earlierFiles) add(r repair, name string, modified time.Time) {
 	commit, isReceipt := strings.CutPrefix(name, SuccessMark+"-")
 	isOldest := e.since.IsZero() || modified.Before(e.since)
@@ -145,7 +150,8 @@ func (e *earlierFiles) add(r repair, name string, modified time.Time) {
 }
 
 // ownOutput finds the files that a retry's job wrote earlier, and fails if some are gone. If a later job has
-// replaced them, the retry would bring old rows back. If a consumer has moved them, it would get their rows twice.
+// replaced the files, the retry would bring old rows back. If a consumer has moved them, the consumer would get
+// their rows twice.
 func (f *layout) ownOutput(ctx context.Context, walk walkFunc) (own earlierFiles, err error) {
 	if !f.repair.isRetry() {
 		return own, nil
@@ -165,7 +171,7 @@ func (f *layout) ownOutput(ctx context.Context, walk walkFunc) (own earlierFiles
 	return own, nil
 }
 
-// wasMoved reports whether a numbered file lies in a subfolder that is no partition, such as done/.
+// wasMoved reports whether a numbered file lies in a subfolder that is not a partition, such as done/.
 func wasMoved(name string) bool {
 	parts := strings.Split(name, "/")
 	return slices.ContainsFunc(parts[:len(parts)-1], func(folder string) bool { return !strings.Contains(folder, "=") })
@@ -176,7 +182,8 @@ func (f *layout) stale(change string) error {
 		"put the files back, or run the records that were set aside as a new job", f.path, change)
 }
 
-// listRepair makes a retry's list remove the job's own files, and keep those of later jobs.
+// listRepair changes a retry's commit list so that it removes the job's own files and keeps the files of later
+// jobs.
 func (f *layout) listRepair(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	if !f.repair.isRetry() {
 		return f.checkNoneNewer(ctx, walk, list.GetRemove())
@@ -226,8 +233,9 @@ func entrySet(entries [][]byte) map[string]bool {
 	return set
 }
 
-// inNewPartitions returns the files among some entries that lie in partitions which the job hasn't overwritten
-// yet, because all their records were set aside. It fails if a later job has written one.
+// inNewPartitions returns the files under entries that lie in partitions which the job hasn't overwritten yet,
+// because all its records for these partitions were set aside. It fails if a later job has written any of these
+// files.
 func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own earlierFiles, entries [][]byte) (old [][]byte, err error) {
 	if len(entries) == 0 {
 		return nil, nil
@@ -248,7 +256,7 @@ func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own earlier
 	return old, cmp.Or(err, newer)
 }
 
-// liesIn reports whether a set has a name, or one of its parent folders.
+// liesIn reports whether set contains name or one of its parent folders.
 func liesIn(set map[string]bool, name string) bool {
 	for name != "" && !set[name] {
 		name = name[:max(strings.LastIndexByte(name, '/'), 0)]

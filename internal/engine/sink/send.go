@@ -21,22 +21,23 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// epochBytes ends an epoch of a send. It counts the records as lines of text.
+// epochBytes is the size at which a send commits an epoch. Records are measured as lines of text.
 const epochBytes = 4 << 20
 
 // fenceTime limits the search for the last mark. A Kafka client would wait forever for a broker that dies meanwhile.
 const fenceTime = 5 * time.Minute
 
-// Receiver is a Sink without a staging area. A job that ends stages its result in the store, and sends it here.
+// Receiver is a Sink without a staging area. A finite job stages its result in the store, and then sends it to the
+// Receiver.
 type Receiver interface {
 	Sink
 	Rejecter
-	// EpochRecords returns the most records for one Commit of such a job.
+	// EpochRecords returns the maximum number of records that a finite job sends in one Commit.
 	EpochRecords() int64
 }
 
-// sendMark is the mark of a send. The digest proves that a later attempt has the same first records, and so
-// may skip them.
+// sendMark is the mark of a send. A later attempt compares the digest to verify that its result begins with the
+// same records, before it skips them.
 type sendMark struct {
 	Records int64  `json:"records"`
 	Digest  []byte `json:"sha256"`
@@ -60,7 +61,7 @@ func MarkersInMark(mark []byte) (found Markers, err error) {
 type sender struct {
 	to      Receiver
 	attempt *processor.Attempt
-	all     int64    // the result's records, for messages
+	all     int64    // the total number of records, for error messages
 	marker  string   // see sendMark.Bookmark
 	sent    sendMark // the last committed mark
 
@@ -72,8 +73,8 @@ type sender struct {
 	refused error // set once the sink has refused a record
 }
 
-// Send commits a job's result in order, from the sink's last mark on, and closes the sink. It may be repeated
-// after a stop at any point or after its success, and fences any attempt that still runs.
+// Send commits a job's result in order, starting at the sink's last mark, and closes the sink. It can be repeated
+// after an interruption at any point, or after it has succeeded. It fences any attempt that is still running.
 func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.Input) error {
 	s := &sender{to: to, attempt: a, all: a.Reads[0].Records}
 	return s.send(ctx, "", func() error {
@@ -86,12 +87,14 @@ func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.I
 	})
 }
 
-// send is Send for the records that addAll adds. Previous is the bookmark's marker before this send.
+// send is like Send, but gets its records by calling addAll. The argument previous is the bookmark's marker before
+// this send.
 func (s *sender) send(ctx context.Context, previous string, addAll func() error) error {
 	s.digest = sha256.New()
 	defer s.to.Close()
 	defer s.epoch.Release()
-	// A dead letter would be lost with a failed attempt, whose mark has passed the record.
+	// A refused record fails the job. If it became a dead letter and the attempt then failed, the dead letter
+	// would be lost, because the mark would already be past the record.
 	s.to.OnReject(func(bad *processor.BadRecord) error {
 		s.refused = processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
 		return s.refused
@@ -123,7 +126,7 @@ func (s *sender) send(ctx context.Context, previous string, addAll func() error)
 
 var errOtherResult = errors.New("the mark belongs to another result")
 
-// stopped adds the progress to an error, and keeps its class.
+// stopped adds the number of sent records to an error, and keeps the error's class.
 func (s *sender) stopped(err error, sent string) error {
 	class := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	if failure, is := errors.AsType[*processor.Failure](err); is {
@@ -193,8 +196,8 @@ func (s *sender) addText(ctx context.Context, from *bufio.Reader) error {
 }
 
 func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
-	var from, to int64                                     // the rows that the epoch still lacks
-	for line := range bytes.Lines(JSONLines(batch, nil)) { // for the digest; the sink notes what its own format changes
+	var from, to int64                                     // the rows not yet added to the epoch
+	for line := range bytes.Lines(JSONLines(batch, nil)) { // these lines are only for the digest, so they need no notes
 		isNew, err := s.count(line)
 		if to++; !isNew {
 			from = to

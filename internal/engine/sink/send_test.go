@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// inbox is a Receiver that fails at one commit: before it, or with a lost answer.
+// inbox is a Receiver that fails at one commit, either before the commit or by losing the answer after it.
 type inbox struct {
 	Console
 	Rejects

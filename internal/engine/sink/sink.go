@@ -1,6 +1,6 @@
-// Package sink commits the result of a job that ends, so that readers never see half a file, or the output of
-// an attempt that lost. Attempts write into a staging area, and the commit has two idempotent steps: it lists
-// its changes, and it puts the winners' output in place. The ledger decides which attempts win.
+// Package sink commits the result of a finite job, so that readers never see half a file, or the output of a
+// losing attempt. Attempts write into a staging area. The commit then has two idempotent steps: it lists its
+// changes, and it puts the winners' output in place. The ledger decides which attempts win.
 package sink
 
 import (
@@ -18,16 +18,16 @@ import (
 // process. Begin, List and Place need a job whose plan has the marker.
 type Target interface {
 	Sink
-	// Mark creates the staging area and returns its marker, which proves that a worker sees the same
-	// destination as the planner. If a job is planned several times, all get the first marker.
+	// Mark creates the staging area and returns its marker. The marker proves that a worker sees the same
+	// destination as the planner. If a job is planned several times, every planner gets the first marker.
 	Mark(ctx context.Context) (marker string, err error)
 	// Begin starts an attempt's output. The attempt's name must be unique. The Writer uses ctx.
 	Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (Writer, error)
 	// List plans the commit of the winners' files, which are in source order. It changes nothing,
 	// except that it may finish another job's commit.
 	List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error)
-	// Place verifies a list, carries it out, and removes the staging area. It may be repeated after a stop at
-	// any point or after its success, and may run on several workers at once.
+	// Place verifies a list, carries it out, and removes the staging area. It can be repeated after an
+	// interruption at any point, or after it has succeeded. It may run on several workers at once.
 	Place(ctx context.Context, list *workpb.CommitList) error
 	// Discard removes an ended job's staging area, and takes back the files of a commit that stopped halfway.
 	Discard(ctx context.Context) error
@@ -36,13 +36,15 @@ type Target interface {
 // Writer is the output of one attempt.
 type Writer interface {
 	processor.Output
-	// Finish completes the staged files, and returns their OutputOf. It is nil if there are none.
+	// Finish completes the staged files, and returns the output that OutputOf makes for them, or nil if there are
+	// no files.
 	Finish() (*workpb.Output, error)
-	// Abandon gives the staged files up.
+	// Abandon discards the staged files.
 	Abandon()
 }
 
-// Gatherer is a sink whose every commit makes files. So a stream gathers its results until the next checkpoint.
+// Gatherer is a sink that creates files at every commit. To avoid many small files, a stream gathers its results
+// until the next checkpoint.
 type Gatherer interface {
 	Sink
 	// Written returns the number and size of the files that epochs have added since the last call.
@@ -53,14 +55,15 @@ type Gatherer interface {
 type FileTarget interface {
 	Target
 	Gatherer
-	// Look refuses a folder that another system manages. If the job adds numbered files to others, it describes
-	// those; otherwise it returns nil. Wanted is the format that the job names, if any.
+	// Look refuses a folder that another system manages. If the job adds numbered files to existing files, Look
+	// describes the existing files; otherwise it returns nil. The argument wanted is the format that the job
+	// names, if any.
 	Look(ctx context.Context, wanted pb.Format) (*source.Held, error)
-	// Existing reports for each output whether the job skips it. It fails if one exists that the job may neither
-	// skip nor replace. The outputs must have passed CheckNames.
+	// Existing reports for each output whether the job skips it. It fails if an output exists and the job may
+	// neither skip nor replace it. The outputs must have passed CheckNames.
 	Existing(ctx context.Context, outputs []Named) ([]bool, error)
-	// FinishCommits finishes the commits that have begun to change the folder, and returns the jobs whose results
-	// this job will leave there.
+	// FinishCommits finishes the commits that have begun to change the folder. It returns the IDs of their jobs,
+	// unless this job will replace their results.
 	FinishCommits(ctx context.Context) (jobs []string, err error)
 	// CheckInputs fails if the commit could remove an input file.
 	CheckInputs(inputs []*workpb.Fragment) error

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// in is the sink of a job, as a worker sees it that knows what the marker says.
+// in returns a job's output folder, as seen by a worker whose plan has the given marker.
 func in(job, marker string, files *pb.FileSink) *Folder {
 	return In(nil, &workpb.JobContext{
 		JobId: job, Spec: &pb.JobSpec{Sink: &pb.Sink{Files: files}},
@@ -25,7 +25,7 @@ func in(job, marker string, files *pb.FileSink) *Folder {
 	}).(*Folder)
 }
 
-// planned is the sink of a job that was planned.
+// planned returns the output folder of a job that has been planned.
 func planned(t *testing.T, job string, files *pb.FileSink) *Folder {
 	t.Helper()
 	marker, err := in(job, "", files).Mark(t.Context())
@@ -35,8 +35,8 @@ func planned(t *testing.T, job string, files *pb.FileSink) *Folder {
 	return in(job, marker, files)
 }
 
-// written is a file of an attempt: at the input of that name, where files are named
-// after them.
+// written writes text as an attempt's file, and returns the file's description. The attempt's name is also the
+// name of its input file.
 func written(t *testing.T, f Target, attempt, text string) *workpb.OutputFile {
 	t.Helper()
 	w, err := f.Begin(t.Context(), "w1", filepath.Base(attempt), []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/" + attempt}}})
@@ -57,7 +57,7 @@ func written(t *testing.T, f Target, attempt, text string) *workpb.OutputFile {
 	return files[0]
 }
 
-// listed is what a commit of files is to do.
+// listed returns the commit list for some files.
 func listed(t *testing.T, f Target, files ...*workpb.OutputFile) *workpb.CommitList {
 	t.Helper()
 	list, err := f.List(t.Context(), files)
@@ -67,7 +67,7 @@ func listed(t *testing.T, f Target, files ...*workpb.OutputFile) *workpb.CommitL
 	return list
 }
 
-// fill makes files, with their names for content.
+// fill creates files. Each file's content is its own name.
 func fill(t *testing.T, path string, names ...string) {
 	t.Helper()
 	for _, name := range names {
@@ -78,8 +78,7 @@ func fill(t *testing.T, path string, names ...string) {
 	}
 }
 
-// tree is all that lies below a folder, hidden or not: files with their content, and
-// empty folders.
+// tree describes everything below a folder, including hidden entries: files with their content, and empty folders.
 func tree(t *testing.T, path string) string {
 	t.Helper()
 	var b strings.Builder
@@ -119,7 +118,7 @@ const (
 	fatal  = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 )
 
-// A new folder appears as a whole, with the winners alone.
+// A new folder appears atomically, and holds only the winners' files.
 func TestCommitShowsOnlyWinners(t *testing.T) {
 	around := t.TempDir()
 	f := planned(t, "j", &pb.FileSink{Folder: around + "/deep/out/"})
@@ -175,8 +174,8 @@ func TestNamesSortInOrder(t *testing.T) {
 	}
 }
 
-// A winner's part that is missing, or is not what was written, is no hole in the
-// result: the error names the folder and the worker.
+// If a winner's file is missing or differs from what was written, the commit fails. The error names the folder and
+// the worker.
 func TestWhatIsGoneIsTold(t *testing.T) {
 	for how, spoil := range map[string]func(string) error{
 		"is not in": os.Remove,
@@ -262,7 +261,7 @@ func TestInputsAreNotOverwritten(t *testing.T) {
 	}
 }
 
-// A folder that appears while the job runs is somebody else's.
+// A folder that appears while the job runs belongs to someone else.
 func TestTheFolderIsMadeMeanwhile(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
 	file := written(t, f, "1", "a\n")
@@ -279,7 +278,7 @@ func TestTheFolderIsMadeMeanwhile(t *testing.T) {
 	}
 }
 
-// A worker that has another folder by the same name writes nothing there.
+// A worker that sees a different folder under the same path writes nothing there.
 func TestTheMarkerIsNotSeen(t *testing.T) {
 	for name, prepare := range map[string]func(path string){
 		"no folder":      func(string) {},
@@ -352,7 +351,7 @@ func TestFoldersOutsideOfTheRoots(t *testing.T) {
 		}
 	}
 	os.Remove(base + "/root/link")
-	for _, folder := range []string{base + "/root/out", base + "/root"} { // the one around the last is not served
+	for _, folder := range []string{base + "/root/out", base + "/root"} { // the last folder's parent is outside the roots
 		marker, err := at(folder, "").Mark(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -371,7 +370,7 @@ func TestFoldersOutsideOfTheRoots(t *testing.T) {
 	}
 }
 
-// What a worker says that another one wrote leads nowhere.
+// The file names that workers report are validated, so that they can't escape the folder.
 func TestNamesOfWinnersAreChecked(t *testing.T) {
 	f := in("j", "", &pb.FileSink{Folder: "out", Name: "{name}"})
 	for _, name := range []string{"../x", "/x", "a/../../x", ""} {

@@ -19,11 +19,11 @@ import (
 	"github.com/millrace/millrace/internal/private"
 )
 
-// The staging folder's entries, beside the attempts' files. Only the planner creates them: a late
-// commit could otherwise bring back a folder that another commit has removed.
+// The staging folder has these entries in addition to the attempts' files. Only the planner creates them, because
+// otherwise a late commit could bring back a folder that another commit has removed.
 const (
 	markerName    = source.MarkerName // a folder whose only entry is named after the marker
-	freshName     = "fresh"           // becomes a new output folder, or takes the files of a commit that is undone
+	freshName     = "fresh"           // becomes a new output folder, or receives an undone commit's files
 	displacedName = "displaced"       // holds the previous entries that are in the way of the new files
 	removedName   = "removed"         // holds the rest of the previous output
 )
@@ -131,7 +131,7 @@ func (f *Folder) find() (string, error) {
 }
 
 // Discard undoes an ended job's unfinished commit, and removes its staging folder. It touches nothing else,
-// because the path may name a file of the user's.
+// because the path may name one of the user's files.
 func (f *Folder) Discard(context.Context) error {
 	inside, beside := f.stagingPaths()
 	undone := inside + source.UndoneSuffix
@@ -163,6 +163,6 @@ func HasStaging(ctx context.Context, folder string) bool {
 		return len(jobs) > 0
 	}
 	var anywhere *roots.Roots
-	entries, _ := anywhere.ReadDir(folder) // a missing folder holds none
+	entries, _ := anywhere.ReadDir(folder) // a missing folder has no staged files
 	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), stagingPrefix) })
 }

@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// stopping calls a function before a change, counted from 0.
+// stopping calls a function before the change with a given number, counted from 0.
 type stopping struct {
 	files
 	next, at int
@@ -42,7 +42,7 @@ func (s *stopping) Rename(from, to string) error {
 	return s.files.Rename(from, to)
 }
 
-// RemoveAll may stop when something is gone already.
+// RemoveAll can also be stopped after it has removed a part of the folder.
 func (s *stopping) RemoveAll(path string) error {
 	s.change()
 	if inside, err := s.files.ReadDir(path); err == nil && len(inside) > 0 {
@@ -54,7 +54,7 @@ func (s *stopping) RemoveAll(path string) error {
 	return s.files.RemoveAll(path)
 }
 
-// world is a commit that is to be done.
+// world is a commit that is ready to be placed.
 type world struct {
 	*testing.T
 	kind   string
@@ -62,11 +62,11 @@ type world struct {
 	sink   *pb.FileSink
 	f      *Folder
 	list   *workpb.CommitList
-	want   string // what is there afterwards
+	want   string // the expected files after the commit
 }
 
-// worlds are all kinds of commits: of a new folder, one with old files, and one where
-// files have the names of inputs, in place of folders and the other way round.
+// worlds lists the kinds of commits: to a new folder or over old files, and with numbered or named files. In one
+// of them, files replace folders and folders replace files.
 var worlds = map[string]struct {
 	old     []string
 	pattern string
@@ -79,7 +79,7 @@ var worlds = map[string]struct {
 	"overwritten, named": {[]string{"out/_SUCCESS", "out/a/old", "out/x", "out/y"}, "{dir}/{name}", `out/_SUCCESS= out/_SUCCESS-j= out/a=a out/x/b=b `},
 }
 
-// begin brings a world to where its files are to be placed.
+// begin sets up a world, up to the point where its files are to be placed.
 func begin(t *testing.T, name string) *world {
 	t.Helper()
 	kind, around := worlds[name], inMemory(t)
@@ -89,8 +89,8 @@ func begin(t *testing.T, name string) *world {
 	return w
 }
 
-// inMemory is a folder that needs no disk, where there are such: all is synced here
-// some thousand times.
+// inMemory returns a temporary folder in memory, if the system has such a file system. These tests sync thousands
+// of times.
 func inMemory(t *testing.T) string {
 	t.Helper()
 	path, err := os.MkdirTemp("/dev/shm", "millrace-")
@@ -101,7 +101,7 @@ func inMemory(t *testing.T) string {
 	return path
 }
 
-// job brings a job to where its files are to be placed.
+// job runs a job up to the point where its files are to be placed.
 func (w *world) job(id string) (*Folder, *workpb.CommitList) {
 	w.Helper()
 	f := planned(w.T, id, w.sink)
@@ -109,14 +109,14 @@ func (w *world) job(id string) (*Folder, *workpb.CommitList) {
 	return f, listed(w.T, f, written(w.T, f, "a", "a"), written(w.T, f, "x/b", "b"))
 }
 
-// place does the commit, as it is known to others than who listed it.
+// place carries out the commit on a copy of the folder that uses the given file operations, like another worker.
 func (w *world) place(reach files) error {
 	f := *w.f
 	f.roots = reach
 	return f.Place(w.Context(), w.list)
 }
 
-// dies does the commit up to a change, and says whether there were as many.
+// dies runs the commit and kills it at change number at. It reports whether the commit reached that change.
 func (w *world) dies(at int) bool { return w.killed(at, w.place) }
 
 func (w *world) killed(at int, do func(files) error) (died bool) {
@@ -132,7 +132,7 @@ func (w *world) killed(at int, do func(files) error) (died bool) {
 	return false
 }
 
-// complete does the commit to its end, which must be right.
+// complete runs the commit to its end, and checks the result.
 func (w *world) complete(when ...any) {
 	w.Helper()
 	if err := w.place(w.f.roots); err != nil {
@@ -143,8 +143,7 @@ func (w *world) complete(when ...any) {
 	}
 }
 
-// everywhere tries something with every kind of commit that stops before each of its
-// changes in turn, until there is none more.
+// everywhere calls try for every kind of commit, and for each change at which the commit can be stopped.
 func everywhere(t *testing.T, try func(w *world, at int) bool) {
 	for name := range worlds {
 		t.Run(name, func(t *testing.T) {
@@ -185,8 +184,8 @@ func TestACommitIsGivenUp(t *testing.T) {
 	})
 }
 
-// While one sleeps, another does the commit, up to any point: what both have done is
-// right, or done right by the next.
+// While one worker is frozen, a second worker carries out the same commit, and may be killed at any point. The
+// result is correct, at the latest after one more try.
 func TestACommitIsDoneByTwo(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	everywhere(t, func(w *world, at int) bool {
@@ -195,7 +194,7 @@ func TestACommitIsDoneByTwo(t *testing.T) {
 		if got := tree(w.T, w.around); got != w.want {
 			w.Errorf("woken at change %d: there are %s, want %s", at, got, w.want)
 		}
-		for other := at % 3; ; other += 3 { // all would take seconds
+		for other := at % 3; ; other += 3 { // trying every change would take seconds
 			w, died := begin(w.T, w.kind), false
 			w.place(&stopping{w.f.roots, 0, at, func() { died = w.dies(other) }})
 			w.complete("one woken at change", at, "the other killed at", other)
@@ -206,13 +205,12 @@ func TestACommitIsDoneByTwo(t *testing.T) {
 	})
 }
 
-// held are files of which some are in use, as they are on a network's disk: they can't
-// be removed.
+// held simulates a network disk on which some files are in use, and so can't be removed.
 type held struct{ files }
 
 func (held) RemoveAll(string) error { return errors.New("in use") }
 
-// Who wakes up after a later job wrote there does nothing to it.
+// A worker that wakes up after a later job has written to the folder leaves that job's files alone.
 func TestACommitWakesUpLate(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	defer slog.SetDefault(slog.Default())
@@ -260,7 +258,7 @@ func TestAnInterruptedCommitDoesNotTakeAnotherJobsMark(t *testing.T) {
 	}
 }
 
-// visible is a tree without what lies aside.
+// visible is like tree, but omits the staging folders.
 func visible(t *testing.T, path string) string {
 	t.Helper()
 	names := strings.Fields(tree(t, path))

@@ -35,7 +35,8 @@ type TableFolder interface {
 	Mark(ctx context.Context, suffix string) (string, error)
 	// Begin is Target.Begin.
 	Begin(ctx context.Context, worker, attempt string) (*TableWriter, error)
-	// Verify fails unless a TableWriter of this job could have made the files, which other workers describe.
+	// Verify checks file descriptions from other workers. It fails unless a TableWriter of this job could have
+	// made the files.
 	Verify(files []*workpb.OutputFile) error
 	// Staged returns the path of a name in the staging folder.
 	Staged(name string) string
@@ -45,7 +46,7 @@ type TableFolder interface {
 	Tail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error)
 	// Unmark removes the marker, so that Publish fails from now on.
 	Unmark(ctx context.Context) error
-	// Clear removes the staging folder and all data files of the job, except the winners if they are kept.
+	// Clear removes the staging folder and all data files of the job. If keep is true, the winners' files stay.
 	Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error
 	// Remove deletes the files that exist.
 	Remove(ctx context.Context, names []string) error
@@ -55,13 +56,14 @@ type TableFolder interface {
 	Epochs(log TableLog) Gatherer
 }
 
-// InTable returns a job's part of a table's folder, below a worker's roots. It touches no file.
+// InTable returns the TableFolder for a job's files, within a worker's roots. It touches no file.
 func InTable(r *roots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
 	l := layoutOf(r, job)
 	l.path, l.mode, l.extension, l.keepsPartitions = folder, appends, TableExtension, kind == pb.Format_FORMAT_ICEBERG
-	l.owner, l.repair, l.draft = cmp.Or(l.draft.GetMarker().GetTag(), l.job), repair{}, nil // the log decides on these
+	// The table's log handles retries and bookmarks, so the layout doesn't.
+	l.owner, l.repair, l.draft = cmp.Or(l.draft.GetMarker().GetTag(), l.job), repair{}, nil
 	if job.GetSpec().GetFollow() == nil {
-		l.job += "-table" // the Discard of a plain folder must leave it alone
+		l.job += "-table" // hides the staging folder from a plain folder's Discard
 	}
 	if location.IsURL(folder) {
 		return bucketTable{inBucket(r, l)}
@@ -69,14 +71,15 @@ func InTable(r *roots.Roots, job *workpb.JobContext, folder string, kind pb.Form
 	return diskTable{onDisk(r, l)}
 }
 
-// IsPartOf reports whether a file of a table was written by a job's commit, or by a bookmark's commit with a tag.
+// IsPartOf reports whether a table's file was written by owner, which is a job's CommitName or the tag of a
+// bookmark's commit.
 func IsPartOf(file, owner string) bool {
 	rest, ok := strings.CutPrefix(path.Base(file), "part-"+owner+".")
 	return ok && strings.HasSuffix(rest, TableExtension)
 }
 
-// dataName returns the final name of a staged file in a partition's folder. It has a part of the marker, because a
-// restarted job repeats its attempts' names.
+// dataName returns the final name of a staged file in a partition's folder. The name includes a part of the
+// marker, because a restarted job repeats its attempts' names.
 func (f *layout) dataName(partition, aside string) string {
 	return filepath.Join(partition, fmt.Sprintf("part-%s.%.8s-%s%s", f.owner, f.marker, aside, TableExtension))
 }
@@ -99,7 +102,8 @@ func (f *layout) Verify(files []*workpb.OutputFile) error {
 // Staged implements TableFolder.
 func (f *layout) Staged(name string) string { return location.Join(f.path, f.hidden(), name) }
 
-// checkDataNames refuses names that a damaged staging folder could have, before their files are removed.
+// checkDataNames refuses names that can't be data files of the table. It is called before files are removed,
+// because the names may come from a damaged staging folder.
 func (f *layout) checkDataNames(names ...string) error {
 	for _, name := range names {
 		if !isBelow(name) || !strings.HasSuffix(name, TableExtension) {
@@ -162,7 +166,7 @@ func (d diskTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep
 	if keep {
 		winners = nil
 	}
-	for _, file := range winners { // the staged name goes first, because a late Publish may still rename it
+	for _, file := range winners { // remove the staged name first: a late Publish may still rename it
 		if err := d.checkDataNames(file.GetName()); err != nil || !isPlainName(file.GetAside()) {
 			return d.forged(file.GetName())
 		}
@@ -225,7 +229,8 @@ func (s finalNames) create(aside string) error {
 	return s.uploader.create(s.of.folder.dataName(s.of.info.GetName(), aside))
 }
 
-// announcing is a bucket in which Clear can find each new object without listing the table.
+// announcing is a bucket that announces each new object in the staging folder, so that Clear can find it without
+// listing the table.
 type announcing struct {
 	bucket.Bucket
 	table bucketTable
@@ -270,8 +275,8 @@ func (b bucketTable) Unmark(ctx context.Context) error {
 	return b.bucket.Delete(ctx, b.staged(markerName))
 }
 
-// Clear implements TableFolder. The announcements go before the rest of the staging folder, which names the
-// winners. Otherwise a later call could take those for losers.
+// Clear implements TableFolder. It removes the announcements before the rest of the staging folder, which names
+// the winners. Otherwise a later call could mistake the winners' files for losers' files.
 func (b bucketTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
 	if b.refused != nil {
 		return nil

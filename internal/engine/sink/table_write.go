@@ -23,7 +23,7 @@ func newTableWriter(ctx context.Context, files *fileWriter) *TableWriter {
 	return &TableWriter{files, ctx, &partitioner{step: files.folder.encoding, options: files.folder.options(nil), out: files}}
 }
 
-// Write fails, because an earlier step must make records of a text.
+// Write fails, because an earlier step must convert text to records.
 func (w *TableWriter) Write([]byte) (int, error) { return 0, errTextForTable() }
 
 func errTextForTable() error {
@@ -35,7 +35,7 @@ func (w *TableWriter) WriteRecords(batch arrow.RecordBatch) error {
 	return w.encoder.write(w.ctx, batch)
 }
 
-// Finish is Writer.Finish. The first file gets the columns, if there are any.
+// Finish is like Writer.Finish. It attaches the columns to the description of the first file.
 func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error) {
 	if err := w.encoder.endFile(); err != nil {
 		w.Abandon()
@@ -47,8 +47,9 @@ func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error
 	return w.fileWriter.Finish()
 }
 
-// TableLog is the log of a table that a stream writes to. An epoch is decided by its manifest, as in any folder,
-// and then added to the log. So an epoch without rows, which only moves the mark, makes no version of the table.
+// TableLog is the log of a table that a stream writes to. An epoch is committed by its manifest, as in any folder,
+// and then added to the log. So an epoch without rows only moves the mark, and creates no new version of the
+// table.
 type TableLog interface {
 	// LastEpoch returns the number of the stream's last epoch in the log, or -1.
 	LastEpoch(ctx context.Context) (int64, error)

@@ -85,7 +85,7 @@ func (d diskOutput) addEntry(as string, h *tar.Header, content io.Reader) error 
 		return err
 	}
 	if info, err := file.Stat(); err == nil { // some file systems have neither permissions nor times
-		allowed := info.Mode() | info.Mode()&0o444>>2 // by the umask
+		allowed := info.Mode() | info.Mode()&0o444>>2 // the permissions that the umask allows
 		_ = file.Chmod(fs.FileMode(h.Mode).Perm() & allowed)
 	}
 	_, err = io.CopyN(file, content, h.Size)

@@ -17,7 +17,7 @@ func (f *Folder) undo(staging string) error {
 	if err != nil {
 		return missingIsNil(err)
 	}
-	if f.exists(filepath.Join(staging, displacedName+closedSuffix)) { // no file is placed before that
+	if f.exists(filepath.Join(staging, displacedName+closedSuffix)) { // no new file is placed until this folder is closed
 		if err := commit.takeBack(staging, list); err != nil {
 			return err
 		}

@@ -15,16 +15,16 @@ import (
 )
 
 const (
-	// uploadBudget is how many bytes of ended files an attempt may hold while they are uploaded.
+	// uploadBudget is how many bytes of finished files an attempt may hold in memory while they are uploaded.
 	uploadBudget = 16 << 20
-	// streamAfter is the size in bytes from which a file is uploaded while it is written.
+	// streamAfter is the size in bytes above which a file's upload starts before the file is finished.
 	streamAfter = 1 << 20
 )
 
 // Upload writes one new object, which appears only if Close succeeds.
 type Upload struct {
-	ctx  context.Context // the writer's
-	link linkwait.Meter  // of the bucket's Create
+	ctx  context.Context // the writer's context
+	link linkwait.Meter  // measures the bucket's Create call
 	pipe *io.PipeWriter
 	done chan struct{}
 	err  error // is set before done is closed
@@ -62,8 +62,8 @@ func (u *Upload) Abort() {
 	<-u.done
 }
 
-// uploader is the stager of a bucket. An ended file is completed in the background, so that an attempt with many
-// partitions doesn't wait for each in turn.
+// uploader is the stager of a bucket. It completes uploads in the background, so that an attempt with many
+// partitions doesn't wait for each file in turn.
 type uploader struct {
 	ctx    context.Context // ends with the first failure
 	stop   context.CancelCauseFunc
@@ -74,7 +74,7 @@ type uploader struct {
 	budget *semaphore.Weighted
 	ending sync.WaitGroup
 
-	// The current file is in start until it is large enough for stream.
+	// The current file is buffered in start until it is large enough to be uploaded through stream.
 	key    string
 	size   int64
 	start  []byte

@@ -55,7 +55,7 @@ func (f *Folder) verify(list *workpb.CommitList) error {
 	return f.verifyList(list)
 }
 
-// isPlainName reports whether a name is that of a folder's own entry.
+// isPlainName reports whether a name is a single path element, and so names a direct entry of a folder.
 func isPlainName(name string) bool { return isBelow(name) && name == filepath.Base(name) }
 
 // isBelow reports whether a name is a clean path inside a folder.

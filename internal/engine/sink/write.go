@@ -34,7 +34,7 @@ type stager interface {
 	end() (int64, error)
 	// wait returns once all ended files are durable.
 	wait() error
-	// abandon stops writing. Files that it leaves go with the staging folder.
+	// abandon stops writing. Any files that it leaves are removed with the staging folder.
 	abandon(files []*workpb.OutputFile)
 }
 
@@ -46,7 +46,7 @@ type fileWriter struct {
 	info    *workpb.OutputFile   // of the current file
 	to      io.WriteCloser       // the stager, or a compressor in front of it; nil unless the current file is open
 	files   []*workpb.OutputFile // all that were created
-	start   source.Start         // of the first file
+	start   source.Start         // the first bytes of the first file
 }
 
 // newWriter starts an attempt's output. Staged files have no extension, so that a pattern such as
@@ -55,7 +55,8 @@ func (f *layout) newWriter(staging stager, worker, attempt string) *fileWriter {
 	return &fileWriter{folder: f, staging: staging, attempt: attempt, info: &workpb.OutputFile{Aside: attempt, Worker: worker}}
 }
 
-// beginFile closes the current file. Further bytes go to a new file. The name of a numbered file is its subfolder.
+// beginFile closes the current file, so that further bytes go to a new file. For a numbered file, name is only the
+// subfolder.
 func (w *fileWriter) beginFile(name string) error {
 	if len(w.files) >= maxPartitions {
 		return w.folder.tooManyPartitions()
@@ -98,7 +99,7 @@ func (w *fileWriter) open(start []byte) error {
 	return err
 }
 
-// name returns as much of the current file's name as is known. It has the extension.
+// name returns the part of the current file's name that is known so far, including the extension.
 func (w *fileWriter) name() string {
 	if w.folder.pattern != "" {
 		return w.info.GetName()
@@ -121,8 +122,8 @@ func (w *fileWriter) close() error {
 	return err
 }
 
-// Compressed returns a writer that compresses as the extension of path says. If start, the first
-// bytes, shows that a program has already compressed the data, it is written unchanged.
+// Compressed returns a writer that compresses according to the extension of path. The argument start holds the
+// first bytes of the data. If they show that a program has already compressed the data, it is written unchanged.
 func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error) {
 	switch kind, _ := jobspec.CompressionOf(path); {
 	case kind == pb.Compression_COMPRESSION_GZIP && !bytes.HasPrefix(start, []byte("\x1f\x8b")):
@@ -155,7 +156,8 @@ func (w *fileWriter) Finish() (*workpb.Output, error) {
 	return OutputOf(w.files...)
 }
 
-// OutputOf returns the inline output that tells the commit about an attempt's files: each after its length.
+// OutputOf returns the inline output that describes an attempt's files to the commit. Each description is prefixed
+// with its length.
 func OutputOf(files ...*workpb.OutputFile) (*workpb.Output, error) {
 	out := &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_FILES, Count: 1}
 	for _, file := range files {

@@ -10,14 +10,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// aheadFiles is how many objects are fetched before their turn. It exceeds the requests that run at once,
-// so that one slow answer doesn't stop the others.
+// aheadFiles is how many objects are prefetched. It is larger than the number of concurrent requests, so that one
+// slow response doesn't stall the others.
 const aheadFiles = 2 * bucket.Requests
 
-// fetchAhead requests the first blocks of a batch's next objects while one is read.
+// fetchAhead prefetches the first blocks of a batch's next objects while the current object is read.
 type fetchAhead struct {
 	options Options
-	places  map[*workpb.Fragment]int // in objects
+	places  map[*workpb.Fragment]int // each fragment's index in objects
 
 	lock    sync.Mutex
 	objects []upcoming
@@ -27,7 +27,7 @@ type fetchAhead struct {
 type upcoming struct {
 	fragment *workpb.Fragment
 	expected byteRange
-	first    *block // nil before its request, and after its turn
+	first    *block // nil until it is requested, and again after it is read
 	release  func() // see countHeld; nil before the request
 }
 
@@ -49,11 +49,11 @@ func (r *Reader) over(splits []*workpb.Split) *Reader {
 	return &own
 }
 
-// originMargin is how much a host fetches on each side of a split, in bytes. It is less than for a bucket, because
-// another request costs little, and the origin proves the cuts.
+// originMargin is how many bytes a host fetches on each side of a split. It is smaller than the margin for a
+// bucket, because an extra request is cheap, and the origin finds the record boundaries.
 const originMargin = 8 << 10
 
-// expectedBytes returns the bytes that a split reads in order; none if they are unknown.
+// expectedBytes returns the byte range that a split will read sequentially, or an empty range if that is unknown.
 func (r *Reader) expectedBytes(s *workpb.Split) byteRange {
 	f := s.GetSource()
 	switch size := f.GetSizeBytes(); {
@@ -64,15 +64,16 @@ func (r *Reader) expectedBytes(s *workpb.Split) byteRange {
 			margin = originMargin
 		}
 		return byteRange{max(skipped(f)+s.GetFrom()-margin, 0), skipped(f) + min(s.GetTo()+margin, size)}
-	case f.GetNumbered() && size > mostBlock: // a batch may stop early, and all must ask the Spool for the same blocks
+	case f.GetNumbered() && size > mostBlock: // a batch may stop early, and all batches must ask the Spool for the same blocks
 	case f.GetNumbered(), s.GetTo() >= f.GetExtent():
 		return byteRange{storedEnd(f) - size, storedEnd(f)}
 	}
 	return byteRange{}
 }
 
-// reach returns the expected bytes of an object that is being opened, and their first block, which may be
-// nil. It starts the requests for the next objects. A nil fetchAhead expects nothing.
+// reach is called when an object is opened. It returns the object's expected byte range and its prefetched first
+// block, which may be nil. It also starts the requests for the next objects. A nil fetchAhead returns an empty
+// range.
 func (a *fetchAhead) reach(ctx context.Context, f *workpb.Fragment) (byteRange, *block) {
 	if a == nil {
 		return byteRange{}, nil
@@ -97,7 +98,7 @@ func (a *fetchAhead) reach(ctx context.Context, f *workpb.Fragment) (byteRange, 
 			next.release = countHeld(ctx, next.first)
 		}
 	}
-	if release := a.objects[at].release; release != nil { // the opened file counts the block
+	if release := a.objects[at].release; release != nil { // from now on, the opened file counts the block
 		release()
 	}
 	return a.objects[at].expected, a.objects[at].first

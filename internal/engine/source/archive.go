@@ -29,15 +29,15 @@ import (
 // This file reads the tables of contents of zip and tar files.
 
 const (
-	// An archive may unpack to maxUnpackRatio times its size, and always to leastUnpackLimit bytes. Deflate
-	// reaches a ratio of 1,000 for zeros, and logs about 30.
+	// An archive may unpack to maxUnpackRatio times its size, or to leastUnpackLimit bytes if that is more.
+	// Deflate reaches a ratio of 1,000 for zeros, and about 30 for logs.
 	maxUnpackRatio, leastUnpackLimit = 500, 256 << 20
 	// maxDirectoryBytes limits a zip file's table of contents, which is held in memory.
 	maxDirectoryBytes  = 256 << 20
 	maxMemberNameBytes = 4096
 	tarBlockBytes      = 512
 	tarMarkOffset      = 257
-	// The header of a zip file's member begins with zipHeaderMark, and has zipHeaderBytes before the name.
+	// The header of a zip file's member begins with zipHeaderMark. The name starts at the offset zipHeaderBytes.
 	zipHeaderMark, zipHeaderBytes = "PK\x03\x04", 30
 )
 
@@ -48,13 +48,14 @@ func IsArchive(name string) bool {
 	return path.Ext(plain) == ".tar" || slices.Contains([]string{".zip", ".tgz", ".tbz2", ".txz"}, path.Ext(name))
 }
 
-// archived is an entry of an archive that is no folder.
+// archived is an entry of an archive, other than a folder.
 type archived struct {
 	name   string // clean and relative
 	size   int64  // unpacked, in bytes
 	place  *workpb.Member
 	isLink bool
-	// refusal completes "The member …" if it can't be read. Only a job that needs the member fails.
+	// refusal says why the member can't be read, as the rest of the sentence "The member …". A job fails only if
+	// it needs the member.
 	refusal string
 }
 
@@ -82,7 +83,7 @@ func memberName(archive *workpb.Fragment, name string) (string, error) {
 	return path.Clean(name), nil
 }
 
-// isMacMetadata reports whether macOS has added a member for the attributes of another.
+// isMacMetadata reports whether a member only holds the macOS attributes of another member.
 func isMacMetadata(name string) bool {
 	return strings.HasPrefix(name, "__MACOSX/") || strings.HasPrefix(path.Base(name), "._") || path.Base(name) == ".DS_Store"
 }
@@ -96,7 +97,8 @@ func tooLarge(archive *workpb.Fragment) error {
 	return processor.Fatal("%s: unpacks to more than %d times its size, like a zip bomb: if you trust it, unpack it first", archive.GetPath(), maxUnpackRatio)
 }
 
-// brokenArchive blames an archive for an error of its decoder. It returns other errors unchanged.
+// brokenArchive converts a decoder's error to a failure that blames the archive. It returns other errors
+// unchanged.
 func brokenArchive(archive *workpb.Fragment, err error) error {
 	isOfSystem := errors.As(err, new(*fs.PathError)) || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
 	switch {
@@ -132,7 +134,7 @@ func (o Options) eachMember(ctx context.Context, archive *workpb.Fragment, visit
 	}
 }
 
-// zipDirectory is a zip file, of which package zip may read only the table of contents.
+// zipDirectory wraps a zip file, and lets package zip read only the table of contents.
 type zipDirectory struct {
 	File
 	left   int64 // the bytes that may still be read
@@ -148,21 +150,22 @@ func (d *zipDirectory) ReadAt(p []byte, at int64) (int, error) {
 	return d.File.ReadAt(p, at)
 }
 
-// headerOffset returns where a member's own header is. Package zip shows that only by reading there. That would cost
-// a request for each member, so the read is refused.
+// headerOffset returns the offset of a member's local header. Package zip reveals the offset only by reading
+// there. A read would cost one request per member, so zipDirectory records the offset and refuses the read.
 func (d *zipDirectory) headerOffset(f *zip.File) int64 {
 	d.left = 0
 	_, _ = f.DataOffset()
 	return d.latest
 }
 
-// checkLayout checks what package zip doesn't: that each member has its own bytes, and that the table of contents
-// is the file's own. That package takes the last one that it finds, which may belong to a zip file inside a cut one.
+// checkLayout makes two checks that package zip omits: members must not overlap, and the table of contents must
+// belong to this file. Package zip uses the last table that it finds, which in a truncated archive may belong to a
+// nested zip file.
 func (d *zipDirectory) checkLayout(archive *workpb.Fragment, files []*zip.File) error {
 	size := archive.GetSizeBytes()
 	places := []byteRange{{size, size}}
 	for _, f := range files {
-		if f.UncompressedSize64 == 0 && f.CRC32 != 0 { // no read would verify it
+		if f.UncompressedSize64 == 0 && f.CRC32 != 0 { // no read would verify an empty member's checksum
 			return brokenArchive(archive, fmt.Errorf("the member %.200q has a wrong size or checksum", f.Name))
 		}
 		at := d.headerOffset(f)
@@ -177,7 +180,7 @@ func (d *zipDirectory) checkLayout(archive *workpb.Fragment, files []*zip.File) 
 	if places[0].from == 0 {
 		return nil
 	}
-	start := make([]byte, len(zipHeaderMark)) // a program may come first, which unpacks the archive
+	start := make([]byte, len(zipHeaderMark)) // a self-extracting archive begins with a program
 	if _, err := d.File.ReadAt(start, 0); err != nil || string(start) != zipHeaderMark {
 		return brokenArchive(archive, err)
 	}
@@ -200,8 +203,8 @@ func (o Options) eachInZip(ctx context.Context, archive *workpb.Fragment, visit 
 		return err
 	}
 	for _, f := range z.File {
-		name := strings.ReplaceAll(f.Name, `\`, "/") // as some programs on Windows write it
-		if !utf8.ValidString(name) {                 // the format's default encoding
+		name := strings.ReplaceAll(f.Name, `\`, "/") // some Windows programs write backslashes
+		if !utf8.ValidString(name) {                 // the name is in zip's default encoding
 			name, _ = charmap.CodePage437.NewDecoder().String(name)
 		}
 		if f.Mode().IsDir() || strings.HasSuffix(name, "/") {
@@ -260,7 +263,8 @@ func (c *tarContent) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Seek lets package tar skip the members of a plain file. After an error, that package reads them.
+// Seek lets package tar skip the members of an uncompressed file. If Seek fails, package tar reads through them
+// instead.
 func (c *tarContent) Seek(offset int64, whence int) (_ int64, err error) {
 	if jobspec.Compresses(c.fragment.GetCompression()) {
 		return 0, errors.ErrUnsupported
@@ -278,7 +282,7 @@ func (o Options) openTar(ctx context.Context, archive *workpb.Fragment) (*tarFil
 	start := make([]byte, tarBlockBytes)
 	n, _ := file.ReadAt(start, 0) // the next read reports an error
 	found := proto.CloneOf(archive)
-	if found.Compression = compressionOf(start[:n]); hasMark(start, tarMarkOffset, "ustar") { // a name may begin like a compression
+	if found.Compression = compressionOf(start[:n]); hasMark(start, tarMarkOffset, "ustar") { // the first member's name may look like a compression's magic bytes
 		found.Compression = pb.Compression_COMPRESSION_NONE
 	}
 	o.opened = borrowed{file}
@@ -322,8 +326,8 @@ func (t *tarFile) next() (a archived, err error) {
 	}
 }
 
-// checkEnd checks what package tar doesn't: that zeros mark the archive's end, and that nothing else follows. It also
-// makes the decompressor verify its checksum.
+// checkEnd makes two checks that package tar omits: zeros must mark the archive's end, and nothing else may
+// follow. It also makes the decompressor verify its checksum.
 func (t *tarFile) checkEnd() error {
 	rest := make([]byte, 32<<10)
 	for t.content.offset <= unpackLimit(t.archive) {

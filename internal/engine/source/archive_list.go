@@ -21,10 +21,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Stored returns the archive of a member, and any other fragment itself.
+// Stored returns the archive that contains f, or f itself if it is not a member of an archive.
 func Stored(f *workpb.Fragment) *workpb.Fragment { return cmp.Or(f.GetMember().GetArchive(), f) }
 
-// LiesInItsArchive reports whether a member's path is that of an archive and a name, as List makes it.
+// LiesInItsArchive reports whether a member's path is its archive's path followed by a name, as List builds it.
 func LiesInItsArchive(f *workpb.Fragment) bool {
 	archive := f.GetMember().GetArchive().GetPath()
 	name, found := strings.CutPrefix(f.GetPath(), location.WithoutQuery(archive)+"/")
@@ -46,13 +46,15 @@ type inArchive struct {
 	members  string // empty for all
 }
 
-// names reports whether a listed file is one of the archives, and not a file in a folder with such a name.
+// names reports whether a listed file is itself one of the archives, and not a file in a folder that is named like
+// an archive.
 func (way inArchive) names(f *workpb.Fragment) bool {
 	last := location.Base(way.archives)
 	return location.Base(f.GetPath()) == last || doublestar.MatchUnvalidated(last, location.Base(f.GetPath()))
 }
 
-// Packed returns a source that names the archives into which a source's only entry reaches; nil for other sources.
+// Packed applies to a source with a single entry that reaches into archives, such as *.zip/*.csv. It returns a
+// source that names the archives themselves. It returns nil for other sources.
 func Packed(src *pb.Source) *pb.Source {
 	if len(src.GetFiles()) != 1 || !mayReachIntoArchive(src.GetFiles()[0]) {
 		return nil
@@ -62,8 +64,8 @@ func Packed(src *pb.Source) *pb.Source {
 	return packed
 }
 
-// MembersIn returns the name or pattern that a source has for the members of some files of Packed. It returns false
-// unless all are such archives.
+// MembersIn returns the part of a source's entry that names members, such as *.csv in *.zip/*.csv. The files come
+// from listing Packed(src). MembersIn returns false unless all of them are archives that the entry reaches into.
 func MembersIn(src *pb.Source, files []*workpb.Fragment) (name string, ok bool) {
 	if Packed(src) == nil {
 		return "", false
@@ -72,7 +74,8 @@ func MembersIn(src *pb.Source, files []*workpb.Fragment) (name string, ok bool) 
 	return way.members, !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return !way.names(f) })
 }
 
-// archivesIn returns the ways in which an entry may reach into archives. A folder may be named like an archive.
+// archivesIn returns the ways to split an entry into archives and members. There may be several, because a folder
+// may be named like an archive.
 func archivesIn(entry string) (ways []inArchive) {
 	start := len(entry) - len(location.Of(entry).Key)
 	for i := start; i < len(location.WithoutQuery(entry)); i++ {
@@ -85,7 +88,7 @@ func archivesIn(entry string) (ways []inArchive) {
 
 func mayReachIntoArchive(entry string) bool { return len(archivesIn(entry)) > 0 }
 
-// listWithMembers is listCommitted for a source with entries that may reach into archives.
+// listWithMembers is like listCommitted, but for a source whose entries may reach into archives.
 func listWithMembers(ctx context.Context, src *pb.Source, o Options) (list []*workpb.Fragment, _ error) {
 	named := map[string]bool{} // as in listFiles
 	one := proto.CloneOf(src)
@@ -148,7 +151,7 @@ func isNoMatch(err error) bool {
 	return ok && problem.Kind == NoMatch
 }
 
-// listOutside lists an entry in place of a source's own, and looks into no archive.
+// listOutside lists the given entry with a source's options, without looking into archives.
 func listOutside(ctx context.Context, src *pb.Source, entry string, o Options) ([]*workpb.Fragment, error) {
 	src = &pb.Source{Folder: src.GetFolder(), Hidden: src.GetHidden(), Format: src.GetFormat(), Files: []string{entry}}
 	if !o.uploaded() || location.IsURL(entry) {
@@ -166,8 +169,8 @@ func listOutside(ctx context.Context, src *pb.Source, entry string, o Options) (
 	}), nil
 }
 
-// Members returns the members of archives that a name, a folder or a pattern names, as List does for files. An
-// empty name stands for all.
+// Members returns the members of archives that match name, which may be a file, a folder or a pattern, as in List.
+// An empty name matches all members.
 func Members(ctx context.Context, src *pb.Source, archives []*workpb.Fragment, name string, o Options) ([]*workpb.Fragment, error) {
 	if o.NoMembers != "" {
 		return nil, Problemf("%s: %s can't read the members of an archive: unpack it into a folder, and read that", archives[0].GetPath(), o.NoMembers)
@@ -210,13 +213,13 @@ type memberListing struct {
 	archive  *workpb.Fragment
 	name     string
 	patterns []keyPattern
-	total    *atomic.Int64 // of the members of all archives
+	total    *atomic.Int64 // the number of members in all archives
 
 	members []*workpb.Fragment
-	bytes   int64    // of members
+	bytes   int64    // the total size of members
 	skipped []string // hidden names
 	example string   // the first member that the name doesn't match
-	table   string   // a member that tableLog matches
+	table   string   // the name of a member that tableLog matches
 }
 
 func newMemberListing(archive *workpb.Fragment, name string, withHidden bool, total *atomic.Int64) *memberListing {
@@ -230,7 +233,7 @@ func newMemberListing(archive *workpb.Fragment, name string, withHidden bool, to
 	return l
 }
 
-// matches is keyPattern.match, and notes hidden names.
+// matches calls keyPattern.match, and records the hidden names that it skips.
 func (l *memberListing) matches(name string) bool {
 	skipped := ""
 	for _, p := range l.patterns {

@@ -25,8 +25,8 @@ func must(err error) {
 	}
 }
 
-// tarOf packs names and contents in turn. Change may edit each header. A time with a fraction gives each member an
-// extended header, as Python does.
+// tarOf builds a tar file from alternating names and contents. The function change may edit each header. The
+// members' time has a fraction of a second, which gives each an extended header, as in files that Python writes.
 func tarOf(change func(*tar.Header), members ...string) string {
 	var packed bytes.Buffer
 	w := tar.NewWriter(&packed)
@@ -42,7 +42,7 @@ func tarOf(change func(*tar.Header), members ...string) string {
 	return packed.String()
 }
 
-// zipOf is tarOf for a zip file. With change, the contents are written as they are.
+// zipOf is like tarOf, but builds a zip file. If change is set, the contents are written raw.
 func zipOf(change func(*zip.FileHeader), members ...string) string {
 	var packed bytes.Buffer
 	w := zip.NewWriter(&packed)
@@ -136,13 +136,14 @@ func TestFolderMayBeNamedLikeAnArchive(t *testing.T) {
 	}
 }
 
-// twice gives the only member of a zip file, whose name has one letter, a second entry in the table of contents.
+// twice adds a second entry for a zip file's only member to the table of contents. The member's name must be one
+// letter.
 func twice(archive string) string {
 	const nameOffset = 46
 	entry, end := strings.Index(archive, "PK\x01\x02"), strings.Index(archive, "PK\x05\x06")
 	second, last := []byte(archive[entry:end]), []byte(archive[end:])
 	second[nameOffset]++
-	last[8], last[10], last[12] = 2, 2, 2*last[12] // the entries, twice, and their bytes
+	last[8], last[10], last[12] = 2, 2, 2*last[12] // double both entry counts and the table's size
 	return archive[:end] + string(second) + string(last)
 }
 
@@ -189,7 +190,7 @@ func TestBadArchivesAreRefused(t *testing.T) {
 	}
 }
 
-// Package tar takes a file that is cut between two blocks for a complete one.
+// Package tar mistakes a file that is truncated between two blocks for a complete file.
 func TestCutArchivesAreRefused(t *testing.T) {
 	members := []string{"a", "A", "zeros", strings.Repeat("\x00", 1024), "b", "B"}
 	plain := tarOf(nil, members...)

@@ -18,8 +18,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A look at an object costs a request. So planning opens a sample of the text objects, and assumes that the
-// others with the same extensions are alike. The batch that reads an assumed object checks that.
+// Opening an object costs a request. So planning opens only a sample of the text objects, and assumes that the
+// other objects with the same extensions are alike. The batch that reads such an assumed object checks the
+// assumption.
 
 // SampleFiles is how many files of a source are sampled.
 const SampleFiles = 64
@@ -40,7 +41,7 @@ func (s *sniffer) peekAll() error {
 	if s.options.OpenAll || s.source.GetUnionByName() || !slices.ContainsFunc(s.fragments, IsObject) {
 		return s.options.ForEach(s.ctx, s.fragments, s.peek)
 	}
-	if err := s.options.Measure(s.ctx, s.fragments); err != nil { // sizes decide about the sample
+	if err := s.options.Measure(s.ctx, s.fragments); err != nil { // the choice of the sample depends on the sizes
 		return err
 	}
 	sample := Spread(s.fragments, SampleFiles)
@@ -68,8 +69,8 @@ func (s *sniffer) peekAll() error {
 	})
 }
 
-// usualCompressions returns the compression of each kind whose sampled files are all the text that their
-// names promise, and are compressed alike.
+// usualCompressions returns the compression of each kind of name. It is unspecified unless all sampled files of
+// the kind have the text format that their names promise, and the same compression.
 func (s *sniffer) usualCompressions(sample []int) map[nameKind]pb.Compression {
 	usual := map[nameKind]pb.Compression{}
 	for _, i := range sample {
@@ -83,12 +84,12 @@ func (s *sniffer) usualCompressions(sample []int) map[nameKind]pb.Compression {
 	return usual
 }
 
-// borrowed is a file that its owner closes.
+// borrowed is a File whose Close does nothing, because its owner closes it.
 type borrowed struct{ File }
 
 func (borrowed) Close() error { return nil }
 
-// confirmFormat looks at the start of an assumed object as planning would have.
+// confirmFormat checks the start of an assumed object, as planning would have done.
 func (r *Reader) confirmFormat(ctx context.Context, f *workpb.Fragment, file File) error {
 	if !f.GetAssumed() {
 		return nil
@@ -112,7 +113,7 @@ func (r *Reader) confirmFormat(ctx context.Context, f *workpb.Fragment, file Fil
 	return nil
 }
 
-// confirmHeader compares the header in an assumed CSV object's head with that of the sampled objects.
+// confirmHeader compares an assumed CSV object's header with the header of the sampled objects.
 func (r *Reader) confirmHeader(f *workpb.Fragment, head []byte) error {
 	names, _ := (&reader.Table{Dialect: *r.dialect}).Names(reader.Sample{Text: head, Whole: true})
 	if names = Renamed(names, r.source); names == nil || slices.EqualFunc(names, r.assumedHeader, sameName) {
@@ -122,10 +123,10 @@ func (r *Reader) confirmHeader(f *workpb.Fragment, head []byte) error {
 		f.GetName(), fmt.Sprintf("%q", names), fmt.Sprintf("%q", r.assumedHeader))
 }
 
-// sameName compares a name in a header with one in a plan, which is valid UTF-8.
+// sameName compares a column name in a header with a name in a plan, where invalid UTF-8 has been replaced.
 func sameName(own, planned string) bool { return strings.ToValidUTF8(own, "\ufffd") == planned }
 
-// Renamed replaces the first names of a CSV header with those that the source gives.
+// Renamed replaces the first names of a CSV header with the names that the source specifies.
 func Renamed(names []string, src *pb.Source) []string {
 	if given := src.GetCsv().GetNames(); len(given) > 0 && names != nil {
 		return reader.Distinct(slices.Concat(given, names[min(len(given), len(names)):]))

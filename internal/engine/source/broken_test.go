@@ -15,7 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A file that is not what its name says is told by its name.
+// If a file is not compressed as its extension says, the error names the file.
 func TestContentBesideItsCompression(t *testing.T) {
 	for _, ending := range []string{".gz", ".zst", ".bz2", ".xz"} {
 		path := write(t, filepath.Join(t.TempDir(), "x.csv"+ending), "no compressed data\n")
@@ -36,7 +36,7 @@ func TestUTF16WithoutAMark(t *testing.T) {
 	}
 }
 
-// Names travel in messages that hold text only.
+// A file name that is not valid UTF-8 is refused, because names are sent in messages that hold only text.
 func TestNamesThatAreNoText(t *testing.T) {
 	dir := t.TempDir()
 	write(t, filepath.Join(dir, "bad\xff.txt"), "x\n")
@@ -49,7 +49,7 @@ func TestNamesThatAreNoText(t *testing.T) {
 	}
 }
 
-// Arrow data whose offsets lie would be read out of its bounds.
+// Arrow data with invalid offsets is refused. Otherwise it would be read out of bounds.
 func TestArrowOffsetsOutOfBounds(t *testing.T) {
 	b := array.NewStringBuilder(memory.DefaultAllocator)
 	defer b.Release()

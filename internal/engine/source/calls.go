@@ -17,14 +17,14 @@ import (
 const (
 	// sampledFiles is how many files of a large source are sampled, and sampledBytes how much of each.
 	sampledFiles, sampledBytes = 16, 1 << 20
-	// estimateMargin enlarges an estimated number of records. Too many positions cost a few empty batches,
-	// while the records beyond the last position are one batch.
+	// estimateMargin is the factor by which an estimated number of records is enlarged. Too high an estimate costs
+	// only a few empty batches, while too low an estimate puts all remaining records into one batch.
 	estimateMargin = 1.5
 )
 
-// Number prepares text files for batches of a few records, and returns the mean positions of a record.
-// If the files have at most exactBytes, their positions become the numbers of their records. Otherwise
-// plain files keep their bytes, and compressed files get an estimated number.
+// Number prepares text files to be cut into batches of a few records, and returns the average number of positions
+// per record. If the files total at most exactBytes, it counts their records, and positions become record numbers.
+// Otherwise plain files keep byte positions, and compressed files get an estimated number of records.
 func (r *Reader) Number(ctx context.Context, fragments []*workpb.Fragment, exactBytes int64) (perRecord int64, err error) {
 	var total int64
 	for _, f := range fragments {
@@ -76,7 +76,8 @@ func (r *Reader) CheckCount(ctx context.Context, f *workpb.Fragment) error {
 	return err
 }
 
-// count counts the records in about the first most bytes of a file, and returns the bytes that it took.
+// count counts the records at the start of a file, reading about `most` bytes. It also returns the number of bytes
+// read.
 func (r *Reader) count(ctx context.Context, f *workpb.Fragment, most int64) (records, bytes int64, err error) {
 	in, err := r.openNumbered(ctx, &workpb.Split{To: f.GetExtent(), Source: f})
 	if err != nil {
@@ -99,13 +100,14 @@ func (r *Reader) count(ctx context.Context, f *workpb.Fragment, most int64) (rec
 type Located struct {
 	// From and To are its positions, counted from the batch's start.
 	From, To int64
-	// Split is the index of its split. BytesBefore and BytesTo estimate the batch's bytes up to its start and its end.
+	// Split is the index of the record's split. BytesBefore and BytesTo estimate how many bytes of the batch
+	// precede the record's start and its end.
 	Split                int
 	BytesBefore, BytesTo int64
 }
 
-// MayLocate reports whether Locate can tell the records of a batch apart. It can't if the batch has a text
-// file twice, or begins at the position that stands for all further records of a compressed file.
+// MayLocate reports whether Locate can tell the records of a batch apart. It can't if the batch includes the same
+// text file twice, or if it begins at a compressed file's last position, which stands for all remaining records.
 func (r *Reader) MayLocate(splits []*workpb.Split) bool {
 	seen := make(map[string]bool, len(splits))
 	for _, s := range splits {

@@ -16,29 +16,31 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The names by which package sink shows readers the state of a commit.
+// Package sink uses these names to show readers the state of a commit.
 const (
 	// SuccessMark is a file that each commit writes after its last change.
 	SuccessMark = "_SUCCESS"
-	// BookmarkPrefix begins the name of the empty file by which a folder names a bookmark.
+	// BookmarkPrefix begins the name of the empty file that marks a folder as the output of a bookmark.
 	BookmarkPrefix = "_bookmark-"
-	// StagingPrefix and a job's ID name the job's staging folder.
+	// StagingPrefix followed by a job's ID is the name of the job's staging folder.
 	StagingPrefix = "_millrace-"
-	// A local staging folder's name gets ClosedSuffix when its commit is finished, and UndoneSuffix before that is undone.
+	// A local staging folder is renamed with ClosedSuffix when its commit is finished, and with UndoneSuffix
+	// before its commit is undone.
 	ClosedSuffix, UndoneSuffix = ".closed", ".undone"
 	// RecordName is a file that the staging folder has while its commit is unfinished. In a bucket, it counts only
 	// if it isn't empty, and while MarkerName exists beside it.
 	RecordName, MarkerName = "commit", "marker"
 )
 
-// StagedJob returns the job of a staging folder's name. It returns false for other names, and after the commit.
+// StagedJob returns the job that a staging folder's name refers to. It returns false for other names, and for the
+// folder of a finished commit.
 func StagedJob(name string) (string, bool) {
 	job, ok := strings.CutPrefix(strings.TrimSuffix(name, UndoneSuffix), StagingPrefix)
 	return job, ok && !strings.HasSuffix(name, ClosedSuffix)
 }
 
-// Markers returns the names in an input folder that have BookmarkPrefix, without it. It ignores a folder that it
-// may not list.
+// Markers returns the names in an input folder that begin with BookmarkPrefix, with the prefix removed. It ignores
+// a folder that it may not list.
 func (o Options) Markers(ctx context.Context, folder string) (markers []string, err error) {
 	add := func(name string) {
 		if marker, isMarker := strings.CutPrefix(name, BookmarkPrefix); isMarker {
@@ -69,13 +71,13 @@ var ErrUnfinished = errors.New("a commit is unfinished")
 const (
 	// maxListings is how often a source is listed while commits keep changing it.
 	maxListings = 8
-	// The pauses for an unfinished commit double from firstPause to lastPause.
+	// While a listing waits for an unfinished commit, its pauses double from firstPause to lastPause.
 	firstPause, lastPause = 20 * time.Millisecond, 640 * time.Millisecond
 )
 
 // listCommitted lists a source's files as they were between two commits. A listing is not atomic, so it is
-// repeated if a commit may have run meanwhile. Two equal listings show the files of the moment between them,
-// at which no commit was unfinished.
+// repeated if a commit may have run meanwhile. If two listings are equal and no commit was unfinished between
+// them, they show the files as they were at that moment.
 func listCommitted(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	var earlier []*workpb.Fragment
 	var earlierMarks map[string]int64
@@ -110,7 +112,7 @@ func sameFile(a, b *workpb.Fragment) bool {
 	return a.GetPath() == b.GetPath() && a.GetVersion() == b.GetVersion()
 }
 
-// await is probe, but gives unfinished commits a moment to end.
+// await is like probe, but waits briefly for unfinished commits to end.
 func (m *outputs) await(ctx context.Context, o Options) (map[string]int64, error) {
 	for pause := firstPause; ; pause *= 2 {
 		marks, err := m.probe(ctx)

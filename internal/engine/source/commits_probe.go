@@ -19,7 +19,8 @@ import (
 const (
 	// maxSkew is how far the clock of a file server may be behind. S3 refuses requests beyond that.
 	maxSkew = 15 * time.Minute
-	// maxIdleProbes limits the requests for output folders below an entry in which the listing saw no job.
+	// maxIdleProbes limits how many nested output folders are probed although the listing saw no active job in
+	// them.
 	maxIdleProbes = 16
 	// maxDistantEntries limits the search for staging folders in a local folder that merely lies above the input.
 	maxDistantEntries = 5000
@@ -32,7 +33,8 @@ type outputs struct {
 	waited bool // a commit was unfinished after the listing
 
 	lock sync.Mutex
-	// folders has the time of each local folder that was listed and had no staging folder, and else the zero time.
+	// folders maps each folder to its modification time if it is local, was listed, and had no staging folder.
+	// Other folders have the zero time.
 	folders map[string]time.Time
 	distant map[string]bool // the folders that hold neither input files nor their partitions
 }
@@ -44,12 +46,13 @@ func newOutputs(r *roots.Roots) *outputs {
 // isRecent reports whether a change may have come after the listing's start.
 func (m *outputs) isRecent(change time.Time) bool { return change.After(m.began.Add(-maxSkew)) }
 
-// addWithParents adds a folder that may be a partition or another part of an output.
+// addWithParents adds a folder and its parents, because the folder may be a partition or another part of an
+// output.
 func (m *outputs) addWithParents(folder string) { m.addUpwards(folder, false) }
 
 func isPartition(folder string) bool { return strings.Contains(filepath.Base(folder), "=") }
 
-// addUpwards is addWithParents for a folder that may be distant.
+// addUpwards is like addWithParents, but can mark the folders as distant.
 func (m *outputs) addUpwards(folder string, isDistant bool) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
@@ -62,7 +65,7 @@ func (m *outputs) addUpwards(folder string, isDistant bool) {
 	}
 }
 
-// addListed adds a local folder, which had the info before it had the entries.
+// addListed adds a local folder that was listed. The caller must have read info before entries.
 func (m *outputs) addListed(folder string, info fs.FileInfo, entries []fs.DirEntry) {
 	delete(m.distant, folder)
 	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), StagingPrefix) }) {
@@ -72,7 +75,7 @@ func (m *outputs) addListed(folder string, info fs.FileInfo, entries []fs.DirEnt
 	}
 }
 
-// addNested adds an output folder that a bucket's listing has passed.
+// addNested adds an output folder that the listing of a bucket came across.
 func (m *outputs) addNested(folder string, isActive bool) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
@@ -117,7 +120,7 @@ func (m *outputs) probeFolder(_ context.Context, folder string) (mark int64, cha
 			if err != nil {
 				continue
 			}
-			if isPlanted := info.Mode()&fs.ModeSticky != 0 && private.CheckOwner(path, record) != nil; !isPlanted { // as in /tmp
+			if isPlanted := info.Mode()&fs.ModeSticky != 0 && private.CheckOwner(path, record) != nil; !isPlanted { // another user's file in a folder such as /tmp
 				return 0, false, unfinished(folder, job)
 			}
 		}
@@ -149,7 +152,7 @@ func (m *outputs) stagedJobs(folder string) (jobs []string) {
 	return jobs
 }
 
-// probeBucket takes one request, and one more for each job that has a staging folder.
+// probeBucket probes a folder in a bucket. It takes one request, plus one for each job that has a staging folder.
 func (m *outputs) probeBucket(ctx context.Context, folder string) (mark int64, changed bool, _ error) {
 	b, key, err := m.roots.Bucket(folder)
 	if err != nil {

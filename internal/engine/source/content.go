@@ -15,9 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
-// FormatOfText returns the format of a text whose name shows none, given its start. It is JSON if it
-// begins with objects or an array, CSV if it is a table with a header, and otherwise lines. With asLines,
-// only a first line of objects is more than lines.
+// FormatOfText guesses the format of a text from its start, for a file whose name shows no format. It returns JSON
+// if the text begins with objects or an array, CSV if it is a table with a header, and otherwise lines. With
+// asLines, it returns JSON if the first line consists of objects, and otherwise lines.
 func FormatOfText(start []byte, asLines bool) pb.Format {
 	text := bytes.TrimLeft(bytes.TrimPrefix(start, bom), " \t\r\n")
 	switch {
@@ -32,8 +32,8 @@ func FormatOfText(start []byte, asLines bool) pb.Format {
 	return pb.Format_FORMAT_LINES
 }
 
-// TakesBytes reports whether a job's first step is a program that gets its input unchanged. No guess may
-// then take a line for a header.
+// TakesBytes reports whether a job's first step is a program that gets its input unchanged. In that case, the
+// first line must not be guessed to be a header.
 func TakesBytes(spec *pb.JobSpec) bool {
 	if len(spec.GetStages()) == 0 {
 		return false
@@ -45,11 +45,12 @@ func TakesBytes(spec *pb.JobSpec) bool {
 	return first.GetCommand() != "" && !formats.Of(first.GetCommandOptions().GetInputFormat()).HasColumns() && !first.GetCommandOptions().GetWarm()
 }
 
-// evenRecords returns the first records of a text if a delimiter gives nine in ten of them as many fields
-// as the first, which has several. Otherwise it returns nil.
+// evenRecords returns the first records of a text if it looks like a table, and otherwise nil. It looks like a
+// table if some delimiter splits the first record into several fields, and nine in ten records into the same
+// number.
 func evenRecords(text []byte) (best [][]string) {
 	const most = 50
-	if len(text) >= peekSize/2 { // it may be cut off
+	if len(text) >= peekSize/2 { // the last record may be cut off
 		text = WholeLines(text)
 	}
 	first, _, _ := bytes.Cut(text, []byte("\n"))
@@ -79,8 +80,9 @@ func evenRecords(text []byte) (best [][]string) {
 	return best
 }
 
-// hasHeader reports whether the first record names the columns. All of its fields must be different
-// names. Either one stands above numbers, or all are single words that don't occur again below.
+// hasHeader reports whether the first record names the columns. Its fields must be distinct names. In addition,
+// either one of the columns has numbers below its name, or all names are single words that don't occur again
+// below.
 func hasHeader(records [][]string) bool {
 	if records == nil {
 		return false
@@ -113,8 +115,8 @@ func hasNumbers(records [][]string, column int) bool {
 	return numbers > texts
 }
 
-// tableFields returns the number of fields in each line of a text that may be a table without a header;
-// otherwise 0. Many logs have one comma in each line, so one of two fields must have numbers.
+// tableFields returns the number of fields per line if a text may be a table without a header, and otherwise 0.
+// Many logs have one comma per line, so a table with only two columns must have a numeric column.
 func tableFields(text []byte) int {
 	records := evenRecords(text)
 	if records == nil || len(records[0]) == 2 && !hasNumbers(records, 0) && !hasNumbers(records, 1) {

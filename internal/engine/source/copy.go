@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// CopyTable copies a table's files, as they are, into a new folder of the worker's own. They keep
-// their paths below the deepest folder that has them all. It returns the copy if the table names one
-// file, and otherwise the folder.
+// CopyTable copies a table's files unchanged into a new local folder. The files keep their paths relative to their
+// deepest common folder. It returns the path of the copy if the table names one file, and otherwise the path of
+// the folder.
 func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (path string, err error) {
 	fragments, err := tableFragments(ctx, t, o)
 	if err != nil || len(fragments) == 0 {

@@ -202,7 +202,8 @@ func (c meteredFile) ReadAt(p []byte, at int64) (int, error) {
 	return c.File.ReadAt(p, at)
 }
 
-// In CSV without quotes, a proof from nothing reads MaxRecord bytes. Neighbours don't repeat it.
+// In CSV without quotes, finding a record start with no known start nearby reads MaxRecord bytes. Neighbouring
+// splits don't repeat this read.
 func TestNeighbouringSplitsReadLittle(t *testing.T) {
 	const size, step = 4 << 20, 64 << 10
 	src := files(write(t, filepath.Join(t.TempDir(), "x.csv"), strings.Repeat("123,456\n", size/8)))

@@ -28,7 +28,7 @@ func DatabaseFragment(ctx context.Context, t *pg.Table) *workpb.Fragment {
 	}
 }
 
-// databasePart is part for a PostgreSQL table. Each call of Records sees another snapshot.
+// databasePart returns the Part for a PostgreSQL table. Each call of Records sees a new snapshot.
 func (r *Reader) databasePart(f *workpb.Fragment) processor.Part {
 	return processor.Part{Given: f.GetName(), Whole: true, ToRow: -1, Records: func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {

@@ -22,7 +22,8 @@ func FormatCalled(path string) pb.Format {
 	return formats.Find(func(r *formats.Row) bool { return slices.Contains(r.Extensions, ext) })
 }
 
-// FormatWritten is FormatCalled for an output. It is unspecified for a format that only a program can write.
+// FormatWritten is like FormatCalled, but for an output. It returns unspecified for a format that only a user's
+// program can write.
 func FormatWritten(path string) pb.Format {
 	if f := FormatCalled(path); !formats.Of(f).InputOnly {
 		return f
@@ -30,7 +31,7 @@ func FormatWritten(path string) pb.Format {
 	return pb.Format_FORMAT_UNSPECIFIED
 }
 
-// emptyBzip2 replaces the first block in an empty bzip2 file.
+// emptyBzip2 is the end-of-stream marker, which an empty bzip2 file has in place of its first block.
 const emptyBzip2 = "\x17rE8P\x90"
 
 // compressionOf returns the compression that a file's first bytes show.

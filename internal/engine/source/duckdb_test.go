@@ -38,7 +38,7 @@ func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 	queries := []string{`SELECT '{"a": [1, null]}'::JSON AS c`, "SELECT {'a': [uuid()], 'i': INTERVAL 1 MONTH, 'm': MAP {'x': uuid()}} AS c"}
 	for _, c := range columns {
 		switch {
-		case c.Type == "GEOMETRY": // nothing can be cast to what it is in the file
+		case c.Type == "GEOMETRY": // nothing can be cast to the type that this has in the file
 		default:
 			queries = append(queries, fmt.Sprintf("SELECT %s AS c FROM (SELECT *, row_number() OVER () AS n FROM test_all_types()) ORDER BY n DESC", duckdb.QuoteName(c.Name)))
 		}
@@ -53,7 +53,7 @@ func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 	readAlike(t, db, write(t, filepath.Join(t.TempDir(), "pandas.parquet"), parquetOfPandas(t)))
 }
 
-// readAlike compares the rows of a file, in the types that DuckDB tells, with what DuckDB reads.
+// readAlike compares a file's rows, read in the types that DuckDB reports, with the rows that DuckDB reads.
 func readAlike(t *testing.T, db *duckdb.DB, path string) {
 	t.Helper()
 	fragments, s := planned(t, files(path))
@@ -92,8 +92,8 @@ func readAlike(t *testing.T, db *duckdb.DB, path string) {
 	}
 }
 
-// parquetOfPandas is a file as pandas may write it: with times of 96 bits, and numbers that
-// only a note for Arrow says to be durations.
+// parquetOfPandas returns a file as pandas may write it: with 96-bit timestamps, and with integers that only the
+// Arrow metadata marks as durations.
 func parquetOfPandas(t *testing.T) string {
 	t.Helper()
 	fields := []arrow.Field{field("moment", arrow.FixedWidthTypes.Timestamp_ns), field("took", arrow.PrimitiveTypes.Int64)}

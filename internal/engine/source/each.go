@@ -12,7 +12,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Record is a record of a source, as its file has it. A row of Parquet or Arrow is JSON.
+// Record is a record of a source, as it appears in its file. A row of Parquet or Arrow is converted to JSON.
 type Record struct {
 	// File is the path of the record's file; empty for the job's own records.
 	File string
@@ -24,7 +24,7 @@ type Record struct {
 	Size int64
 }
 
-// Each calls f for each record of the splits, until f fails. Most limits Record.Start, in bytes.
+// Each calls f for each record of the splits, until f fails. Record.Start is cut to at most `most` bytes.
 func (r *Reader) Each(ctx context.Context, splits []*workpb.Split, most int, f func(Record) error) error {
 	r = r.over(splits)
 	for i, part := range r.Parts(splits) {
@@ -50,7 +50,7 @@ func (r *Reader) Each(ctx context.Context, splits []*workpb.Split, most int, f f
 	return nil
 }
 
-// EachRow is Each for Parquet and Arrow.
+// EachRow is like Each, but for a Parquet or Arrow part.
 func EachRow(ctx context.Context, part processor.Part, most int, f func(Record) error) error {
 	at := part.Offset
 	for batch, err := range part.Records(ctx) {
@@ -68,7 +68,7 @@ func EachRow(ctx context.Context, part processor.Part, most int, f func(Record) 
 	return nil
 }
 
-// eachText is Each for text.
+// eachText implements Each for a split of a text file.
 func (r *Reader) eachText(ctx context.Context, s *workpb.Split, most int, f func(Record) error) error {
 	in, start, err := format.Open(ctx, r.part(s))
 	if err != nil {
@@ -105,7 +105,7 @@ func (r *Reader) eachText(ctx context.Context, s *workpb.Split, most int, f func
 	}
 }
 
-// trimLineEnd removes one \n, \r\n or, where that ends lines, \r.
+// trimLineEnd removes one trailing \n or \r\n. It also removes a lone \r if the dialect ends lines with it.
 func (r *Reader) trimLineEnd(record []byte) []byte {
 	if line, ended := bytes.CutSuffix(record, []byte{r.dialect.Newline()}); ended {
 		return bytes.TrimSuffix(line, []byte{'\r'})
@@ -141,7 +141,7 @@ func (r *Reader) undivided(ctx context.Context, s *workpb.Split) (bool, error) {
 // binaryStart is how many bytes are searched for a NUL to recognize a binary file, as in git.
 const binaryStart = 8000
 
-// eachFile is Each for a file that is one record.
+// eachFile implements Each for a file that is a single record.
 func (r *Reader) eachFile(ctx context.Context, s *workpb.Split, most int, f func(Record) error) error {
 	var in io.ReadCloser
 	var err error

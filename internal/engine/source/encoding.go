@@ -39,7 +39,8 @@ func Decoded(in io.Reader, src *pb.Source) (io.Reader, error) {
 	return transform.NewReader(in, from.NewDecoder()), nil
 }
 
-// Encoder returns a writer that converts UTF-8 to the named encoding. Closing it leaves to open.
+// Encoder returns a writer that converts UTF-8 to the named encoding. Closing it doesn't close the underlying
+// writer.
 func Encoder(to io.Writer, name string) (io.WriteCloser, error) {
 	into, err := encodingOf(name)
 	if err != nil {
@@ -57,7 +58,8 @@ func encoded(src *pb.Source) bool {
 	return from != nil || err != nil
 }
 
-// Decodes reports whether the reader converts text to UTF-8, so that its offsets are not those of the files.
+// Decodes reports whether the reader converts text to UTF-8, in which case its offsets differ from the offsets in
+// the files.
 func (r *Reader) Decodes() bool { return encoded(r.source) }
 
 // KnowsEncoding reports whether text in the named encoding can be read.

@@ -17,13 +17,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In the format files, each file is a fragment with one position. Steps get it as a part with one
-// Arrow record, so the reader holds one file at a time.
+// In the format "files", each file is a fragment with one position. Steps get each file as a part with one Arrow
+// record, so the reader holds only one file in memory at a time.
 
 // Content is the column with a file's bytes. Files are opened only if the plan has this column.
 const Content = "content"
 
-// FileColumns returns the columns of the format files.
+// FileColumns returns the columns of the format "files".
 func FileColumns(withContent bool) []*workpb.Column {
 	columns := []*workpb.Column{{Name: "path", Type: "VARCHAR"}, {Name: "size", Type: "BIGINT"}}
 	if withContent {
@@ -34,7 +34,7 @@ func FileColumns(withContent bool) []*workpb.Column {
 
 var withContent, withoutContent = format.SchemaOf(FileColumns(true)), format.SchemaOf(FileColumns(false))
 
-// sniffFiles is Sniff for the format files. It opens no file.
+// sniffFiles implements Sniff for the format "files". It opens no file.
 func sniffFiles(ctx context.Context, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
 	err := o.Measure(ctx, fragments)
 	for _, f := range fragments {

@@ -18,11 +18,11 @@ import (
 type foreignFormat struct {
 	name       string
 	extensions string   // separated by spaces
-	marks      []string // a file has one of them at the offset; none for a format that is text
+	marks      []string // magic bytes, any of which may be at offset; none for text formats
 	offset     int
-	inside     []string // if there are any, the file's start also contains one of them
+	inside     []string // if set, the file's start must also contain one of these
 	advice     string   // how to read it; FILE stands for its path
-	tool       string   // a pattern for the program that unpacks it; empty if it is no archive or compression
+	tool       string   // a pattern for the program that unpacks the format, if any
 }
 
 const (
@@ -76,7 +76,7 @@ var foreignFormats = []foreignFormat{
 	{name: "markup", extensions: ".xml .html .yaml .yml"},
 }
 
-// markBytes is how much of a file's start has the marks.
+// markBytes is how many bytes at a file's start are searched for marks.
 const markBytes = 512
 
 // hasMark reports whether a file's start has a mark at an offset. A short mark such as ORC may also
@@ -90,7 +90,7 @@ func hasMark(start []byte, offset int, mark string) bool {
 	return len(mark) >= longMark || !utf8.ValidString(mark) || slices.ContainsFunc(start[:min(len(start), markBytes)], isControl)
 }
 
-// foreignOf returns the format of a file with this start; nil if it is none of the foreign ones.
+// foreignOf returns the foreign format that a file's first bytes show, or nil.
 func foreignOf(start []byte) *foreignFormat {
 	for i := range foreignFormats {
 		f := &foreignFormats[i]
@@ -102,8 +102,8 @@ func foreignOf(start []byte) *foreignFormat {
 	return nil
 }
 
-// foreignProblem says why a file has no records, given the start of its decompressed content. It
-// returns nil if the start shows no such reason.
+// foreignProblem returns an error if the start of a file's decompressed content shows a foreign format or a second
+// compression. Otherwise it returns nil.
 func foreignProblem(file *workpb.Fragment, start []byte) error {
 	if f := foreignOf(start); f != nil && f.advice == programAdvice && file.GetMember() != nil {
 		return Problemf("%s: is %s: --format files '%s/' makes each member a record, and --format webdataset each sample of a tar file",
@@ -147,7 +147,7 @@ type Archive struct {
 	tool       string
 }
 
-// archiveOf returns nil if the start of a file's decompressed content shows no archive.
+// archiveOf returns the Archive that the start of a file's decompressed content shows, or nil.
 func archiveOf(file *workpb.Fragment, start []byte) *Archive {
 	if f := foreignOf(start); f != nil && f.tool != "" {
 		return &Archive{file.GetName(), f.name, f.tool}

@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 )
 
-// registered is a format that no code names: an Arrow stream after a mark.
+// registered is a test format that no other code knows: magic bytes followed by an Arrow stream.
 const registered pb.Format = 1000
 
 func init() {

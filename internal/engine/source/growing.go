@@ -6,7 +6,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// unlessAwaited drops the error of an entry without files, if they may still come.
+// unlessAwaited returns err, unless it only says that an entry has no files and files may still arrive.
 func (o Options) unlessAwaited(err error) error {
 	if isNoMatch(err) && o.Growing {
 		return nil
@@ -14,8 +14,8 @@ func (o Options) unlessAwaited(err error) error {
 	return err
 }
 
-// VersionOf returns a text that changes with a listed file's content. An object's time is no part of it,
-// because servers spell one time in several ways.
+// VersionOf returns a text that changes whenever a listed file's content changes. It omits an object's
+// modification time, because servers report the same time in several ways.
 func VersionOf(f *workpb.Fragment) string {
 	if f.GetVersion() != "" {
 		return f.GetVersion()

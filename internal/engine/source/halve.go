@@ -13,13 +13,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Halve returns where a failed batch is cut to find the record that breaks it: around bad, if the
-// batch has that record, and otherwise in the middle of its records. Cuts are positions from the
-// batch's start. There are none if the records can't be separated.
+// Halve returns where to cut a failed batch in order to find the record that breaks it. It cuts around the record
+// bad if the batch has it, and otherwise in the middle of the records. Cuts are positions from the batch's start.
+// There are no cuts if the records can't be separated.
 func (r *Reader) Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
 	var n, first int64               // the number of records, and the position of the first
 	var firsts []place               // the first record of each later split
-	from, to := int64(-1), int64(-1) // the positions of bad and of the next record
+	from, to := int64(-1), int64(-1) // the positions of the bad record and of the next record
 	err = r.places(ctx, splits, func(p place) error {
 		if n++; n == 1 {
 			first = p.at
@@ -36,7 +36,7 @@ func (r *Reader) Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadR
 	if cuts = slices.DeleteFunc([]int64{from, to}, func(at int64) bool { return at <= first }); err != nil || len(cuts) > 0 || n < 2 {
 		return cuts, err
 	}
-	// A cut between two splits is cheaper to read. It must not make the search longer.
+	// Prefer a cut between two splits, which is cheaper to read, unless it makes the search longer.
 	larger := func(p place) int64 { return max(p.index, n-p.index) }
 	if len(firsts) > 0 {
 		best := slices.MinFunc(firsts, func(a, b place) int { return cmp.Compare(larger(a), larger(b)) })
@@ -62,7 +62,7 @@ func (r *Reader) Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadR
 type place struct {
 	index int64 // the number of records before it
 	at    int64 // its position from the batch's start
-	first bool  // in its split
+	first bool  // it is the first record of its split
 
 	file        string
 	offset, end int64 // in the file, in bytes or rows; end is inclusive
@@ -94,7 +94,7 @@ func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(plac
 
 // spans calls f with the offset and size of each record of a split. Rows and messages have the size 0.
 func (r *Reader) spans(ctx context.Context, s *workpb.Split, part processor.Part, f func(offset, size int64) error) error {
-	end := min(s.GetTo(), s.GetSource().GetRecords()) // of the rows or inline records
+	end := min(s.GetTo(), s.GetSource().GetRecords()) // counted in rows or inline records
 	switch undivided, err := r.undivided(ctx, s); {
 	case err != nil:
 		return err

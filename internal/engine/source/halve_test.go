@@ -38,7 +38,7 @@ func cutSplits(splits []*workpb.Split, at int64) (before, behind []*workpb.Split
 	return before, behind
 }
 
-// recordsOf are the records of a batch, each with its place.
+// recordsOf returns the records of a batch, each with its file and offset.
 func recordsOf(t fataler, r *Reader, splits []*workpb.Split) (list []string) {
 	err := r.Each(context.Background(), splits, 1<<20, func(record Record) error {
 		list = append(list, fmt.Sprintf("%s@%d %q", filepath.Base(record.File), record.Offset, record.Start))
@@ -50,7 +50,7 @@ func recordsOf(t fataler, r *Reader, splits []*workpb.Split) (list []string) {
 	return list
 }
 
-// Random files, cut again and again where Halve says, have each record in one part.
+// Random files are cut repeatedly where Halve says. Each record must end up in exactly one part.
 func TestHalvesHaveEachRecordOnce(t *testing.T) {
 	dir := t.TempDir()
 	rapid.Check(t, func(r *rapid.T) {
@@ -110,7 +110,7 @@ func recordsOfParts(r *rapid.T, reader *Reader, splits []*workpb.Split) []string
 	return append(all, recordsOfParts(r, reader, splits)...)
 }
 
-// restOnly says that a batch is one position, which stands for all records behind it.
+// restOnly reports whether a batch is just a file's last position, which stands for all remaining records.
 func restOnly(splits []*workpb.Split) bool {
 	n := int64(0)
 	for _, s := range splits {
@@ -131,8 +131,7 @@ func placeOf(splits []*workpb.Split, record string) *pb.BadRecord {
 	return bad
 }
 
-// One record that breaks its stage is found among n by as many cuts as it takes to halve n
-// down to one, whatever holds them.
+// For every kind of input, bisection finds one bad record among n in about log2(n) cuts.
 func TestOneOfManyIsFound(t *testing.T) {
 	dir, random := t.TempDir(), rand.New(rand.NewPCG(1, 2))
 	for _, n := range []int{1, 2, 3, 100, 1000, 8191, 20001} {
@@ -155,7 +154,7 @@ func TestOneOfManyIsFound(t *testing.T) {
 	}
 }
 
-// checkFound halves a batch as long as the part that has the record can be cut.
+// checkFound keeps halving the part of a batch that has the bad record, until it can't be cut any more.
 func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n, bad int) {
 	t.Helper()
 	want := recordsOf(t, r, splits)
@@ -187,7 +186,7 @@ func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n,
 	}
 }
 
-// A record that is named is cut out at once.
+// If the failure names the bad record, Halve isolates it at once.
 func TestNamedRecordsAreCutOut(t *testing.T) {
 	dir := t.TempDir()
 	a, b := write(t, filepath.Join(dir, "a.txt"), "1\n22\n333\n"), write(t, filepath.Join(dir, "b.txt.gz"), string(compressions[".gz"]("1\n22\n333\n")))
@@ -209,7 +208,7 @@ func TestNamedRecordsAreCutOut(t *testing.T) {
 	}
 }
 
-// Where nobody knows where records end, or a file is made of each, files are left whole.
+// Files are never cut if their record boundaries are unknown, or if each file is processed as a unit.
 func TestFilesAreOneRecord(t *testing.T) {
 	dir := t.TempDir()
 	a, b := write(t, filepath.Join(dir, "a.json"), "[{\"a\":1},\n{\"a\":2}]"), write(t, filepath.Join(dir, "b.json"), "[]")
@@ -228,7 +227,7 @@ func TestFilesAreOneRecord(t *testing.T) {
 	}
 }
 
-// lines are n different ones.
+// lines returns n different lines.
 func lines(n int) string {
 	var b strings.Builder
 	for i := range n {
@@ -237,7 +236,7 @@ func lines(n int) string {
 	return b.String()
 }
 
-// batchesOf are batches of the numbers up to n.
+// batchesOf returns record batches with the numbers up to n.
 func batchesOf(n int) []arrow.RecordBatch {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
 	b := array.NewRecordBuilder(memory.DefaultAllocator, schema)
@@ -284,7 +283,7 @@ func parquetOf(t *testing.T, n int) string {
 	return out.String()
 }
 
-// quotedText draws CSV text of which much is quotes, newlines and delimiters.
+// quotedText draws random CSV text with many quotes, newlines and delimiters.
 func quotedText(r *rapid.T) string {
 	return rapid.StringMatching(`((a|"|"|,|\n| |"x\ny"|,"|"\n|\r\n){0,60}\n?)`).Draw(r, "text")
 }

@@ -46,17 +46,17 @@ func plan(t testing.TB, src *pb.Source) ([]*workpb.Fragment, *Sniffed, error) {
 
 func files(paths ...string) *pb.Source { return &pb.Source{Files: paths} }
 
-// readerOf reads a source whose CSV is written as the source says.
+// readerOf returns a reader for a source, with the CSV options that the source states.
 func readerOf(src *pb.Source, s *Sniffed) *Reader {
 	return NewReader(src, &workpb.Plan{Format: s.Format, Csv: src.GetCsv(), Columns: s.Columns}, Options{})
 }
 
-// headed is a source of CSV files with header lines.
+// headed returns a source of CSV files with header lines.
 func headed(paths ...string) *pb.Source {
 	return &pb.Source{Files: paths, Csv: &pb.Csv{Header: new(true)}}
 }
 
-// wholes are splits of whole fragments.
+// wholes returns one split for each whole fragment.
 func wholes(fragments []*workpb.Fragment) []*workpb.Split {
 	var splits []*workpb.Split
 	for i, f := range fragments {
@@ -77,7 +77,7 @@ func readPart(t testing.TB, p processor.Part) (string, error) {
 	return string(b), err
 }
 
-// class is the class of a failure; unspecified when err is none.
+// class returns the class of a failure, or unspecified if err is not a failure.
 func class(err error) pb.OutcomeClass {
 	var f *processor.Failure
 	if errors.As(err, &f) {

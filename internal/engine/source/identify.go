@@ -26,7 +26,7 @@ import (
 
 // Inputs describes the entries of a source for package fileid.
 type Inputs struct {
-	// Folders has each entry's folder, once.
+	// Folders lists the entries' folders, without duplicates.
 	Folders []*bookmarkpb.InputFolder
 	// Real maps these folders, as the listing spells them, to their paths without links.
 	Real map[string]string
@@ -34,7 +34,8 @@ type Inputs struct {
 	options Options
 }
 
-// InputsOf finds the folders of a source's entries. Its listing tells files from folders, and odd names from patterns.
+// InputsOf finds the folders of a source's entries. It uses the listed files to tell files from folders, and
+// patterns from names with special characters.
 func InputsOf(src *pb.Source, listed []*workpb.Fragment, o Options) *Inputs {
 	in := &Inputs{Real: map[string]string{}, options: o}
 	isFile := make(map[string]bool, len(listed)) // false for a folder
@@ -89,7 +90,8 @@ func (in *Inputs) Path(f *workpb.Fragment) string {
 	return f.GetPath()
 }
 
-// Identify returns the listing of some measured files of these inputs, in their order.
+// Identify returns a fileid.Listing of the given files, in the same order. The files must belong to these inputs
+// and have been measured.
 func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fileid.Listing {
 	o := in.options.withThreadsFor(fragments)
 	l := fileid.Listing{Inputs: in.Folders, Files: make([]fileid.File, len(fragments))}
@@ -110,8 +112,8 @@ func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fi
 	return l
 }
 
-// renameRule returns the test for renames that only seem so: the known file still has its name and is merely not
-// listed, or the folders give the two files' records different values.
+// renameRule returns a function that reports whether an apparent rename is false. It is false if the old file
+// still exists and was merely not listed, or if the two paths have different partition values.
 func (o Options) renameRule(ctx context.Context, files []fileid.File) func(from, to string) (bool, error) {
 	listed := make(map[string]bool, len(files))
 	for _, f := range files {
@@ -138,7 +140,8 @@ func (o Options) HasContent(ctx context.Context, path string) (bool, error) {
 	return err == nil && f.GetSizeBytes() > 0, nil
 }
 
-// MayBeOriginal reports whether a file begins like the content of an archive, as far as that can be read yet.
+// MayBeOriginal reports whether file f may be the uncompressed original of archive. It compares their first bytes,
+// as far as the archive can be read yet.
 func (in *Inputs) MayBeOriginal(ctx context.Context, f, archive *workpb.Fragment) bool {
 	const comparedBytes = 32 << 10
 	start := func(content fileid.Content) []byte {
@@ -170,7 +173,8 @@ func CheckBeginning(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.K
 	return nil
 }
 
-// unpacked reads a compressed file at any offset. It starts again for an earlier one.
+// unpacked reads a compressed file at any offset. To go back to an earlier offset, it decompresses from the start
+// again.
 type unpacked struct {
 	ctx      context.Context
 	fragment *workpb.Fragment

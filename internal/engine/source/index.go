@@ -9,8 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Index sets the Cuts of fragments at every n records. An empty line counts as a record; a
-// header doesn't. A whole fragment stays whole, and one without a cut becomes whole.
+// Index sets the Cuts of fragments at every n records. An empty line counts as a record; a header doesn't. A
+// fragment that is marked Whole gets no cuts, and a fragment that gets no cuts is marked Whole.
 func (r *Reader) Index(ctx context.Context, fragments []*workpb.Fragment, n int64) error {
 	return r.options.ForEach(ctx, fragments, func(i int) error {
 		switch f := fragments[i]; {

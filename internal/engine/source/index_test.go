@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// naive walks CSV text byte by byte, with no automaton: where records start,
-// and whether a newline lies in quotes. It knows doubled quotes only.
+// naive scans CSV text byte by byte, without an automaton. It returns where records start, and whether any newline
+// lies inside quotes. The only escape that it knows is a doubled quote.
 func naive(text string, delimiter byte) (starts []int64, inside bool) {
 	quoted, fieldStart, closed, space := false, true, false, true
 	for i := 0; i < len(text); i++ {
@@ -48,7 +48,7 @@ func csvFile(t *testing.T, seed uint64, quoted bool, size int) (path, text strin
 	for i := 0; b.Len() < size; i++ {
 		switch {
 		case quoted && rnd.IntN(3) == 0:
-			end := []string{"", "e"}[seed%2] // which shows where the record ends
+			end := []string{"", "e"}[seed%2] // the suffix shows where the record ends
 			fmt.Fprintf(&b, "%d,\"%s\n\"\"%s\"\n", i, strings.Repeat("q,", rnd.IntN(200)), strings.Repeat("\n", rnd.IntN(3))+end)
 		case rnd.IntN(5) == 0:
 			fmt.Fprintf(&b, "%d,5\" pipe\n", i)
@@ -80,7 +80,7 @@ func TestIndexByRecords(t *testing.T) {
 	}
 }
 
-// What can't be cut isn't, however small the batches should be.
+// A file that can't be cut stays whole, however small the batches should be.
 func TestIndexLeavesWholeFilesWhole(t *testing.T) {
 	for name, src := range map[string]*pb.Source{
 		"a.txt.gz": {}, "a.txt": {Encoding: "latin-1"}, "a.json": {}, "a.arrows": {},

@@ -12,7 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// openInline opens a split of a job's own records, of its range, or of the combinations of its lists.
+// openInline opens a split of an input that the job's spec defines: inline records, a range, or the combinations
+// of lists.
 func (r *Reader) openInline(s *workpb.Split) io.ReadCloser {
 	records := r.source.GetRecords()
 	at, to := int64(0), min(s.GetTo(), int64(len(records)))
@@ -55,7 +56,7 @@ func appendCombination(to []byte, lists []*pb.ValueList, index int64) []byte {
 		values[i], index = list.GetValues()[index%n], index/n
 	}
 	if len(values) == 1 && values[0] == "" {
-		return append(to, `""`...) // an empty line is no record
+		return append(to, `""`...) // an empty line would not count as a record
 	}
 	to = (&reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"'}).AppendRecord(to, values)
 	return to[:len(to)-1]

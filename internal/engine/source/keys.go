@@ -9,7 +9,7 @@ import (
 
 // keyPattern matches the keys of a bucket as walker matches the files of a disk.
 type keyPattern struct {
-	// folder is the literal folders at the pattern's start. It is empty or ends with a slash.
+	// folder is the start of the pattern that has no wildcards. It is empty or ends with a slash.
 	folder string
 	// parts match the names below folder. Without parts, all files match.
 	parts []string
@@ -46,8 +46,8 @@ func (p keyPattern) prefix() string {
 	return p.folder + p.parts[0][:strings.IndexAny(p.parts[0]+"*", metaCharacters)]
 }
 
-// match reports whether a key matches. A key that ends with a slash matches if keys below it may. Skipped is
-// the key of a file or folder that fails only because it is hidden.
+// match reports whether a key matches. A key that ends with a slash matches if keys below it may match. If a file
+// or folder fails to match only because it is hidden, its key is returned as skipped.
 func (p keyPattern) match(key string) (matches bool, skipped string) {
 	rest, inside := strings.CutPrefix(key, p.folder)
 	if !inside {
@@ -75,7 +75,7 @@ func (p keyPattern) step(states []int, name string, isFolder bool) (next []int, 
 		if at := states[i]; at < len(p.parts) {
 			part, after = p.parts[at], at+1
 		}
-		if part == "**" && after < len(p.parts) { // it matches no folder, or this one and any below
+		if part == "**" && after < len(p.parts) { // ** matches zero or more folders
 			states, after = append(states, after), states[i]
 		}
 		switch {

@@ -26,8 +26,8 @@ import (
 type lakeFormat struct {
 	name   string
 	log    string    // a folder in the table's folder
-	entry  string    // a pattern for a file in that folder, if the folder's name is no proof
-	data   string    // the folder of the Parquet files, if they have their own
+	entry  string    // a pattern for a file in the log, if the folder's name alone is ambiguous
+	data   string    // the subfolder of the Parquet files, if there is one
 	format pb.Format // unspecified if Millrace can't read such a table
 }
 
@@ -37,7 +37,8 @@ var lakeFormats = []lakeFormat{
 	{name: "an Iceberg table", log: "metadata", data: "data", entry: `^v?[0-9].*\.metadata\.json`, format: pb.Format_FORMAT_ICEBERG},
 }
 
-// managedFormats are the folders that no job may write into. The reader can take the files of the later ones.
+// managedFormats are the kinds of folders that no job may write into. For the kinds that are not in lakeFormats,
+// jobs may still read the files.
 var managedFormats = slices.Concat(lakeFormats, []lakeFormat{
 	{name: "the output of a Spark stream", log: "_spark_metadata"},
 	{name: "a Paimon table", log: "snapshot", entry: `^snapshot-[0-9]+$`},
@@ -69,7 +70,7 @@ func CheckUnmanaged(ctx context.Context, in *roots.Roots, folder string) error {
 	return Options{Threads: bucket.Requests}.each(ctx, len(folders)*n, func(i int) error { return managedFormats[i%n].refuseOutput(ctx, in, folders[i/n]) })
 }
 
-// refuseOutput fails if a folder is a table of the format. A folder outside the roots is not looked at.
+// refuseOutput fails if a folder is a table of this format. It ignores a folder outside the roots.
 func (l lakeFormat) refuseOutput(ctx context.Context, in *roots.Roots, folder string) error {
 	if isTable, err := l.holds(ctx, in, folder); !isTable {
 		return err
@@ -77,7 +78,7 @@ func (l lakeFormat) refuseOutput(ctx context.Context, in *roots.Roots, folder st
 	return managed(folder, l.name)
 }
 
-// holds is isIn for a folder that may be in a bucket.
+// holds is like isIn, but the folder may be in a bucket.
 func (l lakeFormat) holds(ctx context.Context, in *roots.Roots, folder string) (bool, error) {
 	if !location.IsURL(folder) {
 		return l.isIn(folder, in), nil
@@ -105,7 +106,7 @@ func (l lakeFormat) isIn(folder string, in *roots.Roots) bool {
 	} else if !info.IsDir() || l.entry == "" {
 		return info.IsDir()
 	}
-	entries, _ := in.ReadDir(log) // an unreadable folder is no proof
+	entries, _ := in.ReadDir(log) // an unreadable log doesn't count as a table
 	name := regexp.MustCompile(l.entry)
 	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return name.MatchString(e.Name()) })
 }
@@ -143,7 +144,7 @@ func (l lakeFormat) problem(folder string) error {
 	return Problemf("%s: is %s, whose files also hold deleted and replaced rows: %s", folder, l.name, advice)
 }
 
-// foldersAbove returns the folders that may be a file's table, unless they were seen before.
+// foldersAbove returns the parent folders of a file that may be a table's root. It skips the folders in seen.
 func foldersAbove(f *workpb.Fragment, seen map[string]bool) (folders []string) {
 	for folder := location.Dir(f.GetPath()); !seen[folder]; folder = location.Dir(folder) {
 		seen[folder], folders = true, append(folders, folder)
@@ -154,8 +155,8 @@ func foldersAbove(f *workpb.Fragment, seen map[string]bool) (folders []string) {
 	return folders
 }
 
-// remoteLakeProblem is LakeProblem for objects. It asks only for the logs that a listing has met, and for
-// those of the table that an entry may be a part of.
+// remoteLakeProblem is like LakeProblem, but for objects. To save requests, it checks only the logs that a listing
+// came across, and the logs of a table that may enclose an entry.
 func remoteLakeProblem(ctx context.Context, src *pb.Source, listings []*listing) error {
 	var checks []func() error
 	asked := map[string]bool{}
@@ -182,8 +183,8 @@ func remoteLakeProblem(ctx context.Context, src *pb.Source, listings []*listing)
 	return Options{Threads: bucket.Requests}.each(ctx, len(checks), func(i int) error { return checks[i]() })
 }
 
-// suspectEnclosingTable adds the logs that the listing can't have met, as for table/year=2026,
-// table/part-*.parquet or Iceberg's table/data.
+// suspectEnclosingTable adds the possible logs of a table that encloses the entry. The listing can't see these
+// logs if the entry is, for example, table/year=2026, table/part-*.parquet or Iceberg's table/data.
 func (l *listing) suspectEnclosingTable() {
 	prefix := l.entry.Key
 	if hasMeta(prefix) {
@@ -205,8 +206,8 @@ func (l *listing) suspectEnclosingTable() {
 	}
 }
 
-// checkIn returns a problem if a bucket's folder is a table of the format. A log that may not be listed is
-// no proof.
+// checkIn returns a problem if a bucket's folder is a table of this format. A log that may not be listed is
+// ignored.
 func (l lakeFormat) checkIn(ctx context.Context, b bucket.Bucket, folder string) error {
 	log, name := location.Of(location.Join(folder, l.log)).Key+"/", regexp.MustCompile(l.entry)
 	for o, err := range b.List(ctx, log, "", true) {

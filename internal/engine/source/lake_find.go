@@ -77,7 +77,7 @@ func FindLake(ctx context.Context, src *pb.Source, o Options) (*Lake, error) {
 	return l, l.open(path, o)
 }
 
-// notFound returns the problem of a path that has a version or time, but no table.
+// notFound returns the problem for a path that asks for a version or time, but is not a table.
 func (l *Lake) notFound(path string) error {
 	err := l.roots.Check(path)
 	if !location.IsURL(path) {
@@ -91,7 +91,8 @@ func (l *Lake) notFound(path string) error {
 
 func isLake(f pb.Format) bool { return formats.Lake(formats.Of(f)) }
 
-// checkNoLake refuses a table beside other entries. LakeProblem finds the tables that only their folder shows.
+// checkNoLake refuses a source that lists a table together with other entries. Tables that can be recognized only
+// by their folder's content are left to LakeProblem.
 func checkNoLake(src *pb.Source) error {
 	isTable := func(entry string) bool {
 		_, choices := location.CutChoices(entry)
@@ -147,7 +148,8 @@ func (l *Lake) open(path string, o Options) (err error) {
 	return lakeError(err)
 }
 
-// Chosen returns the snapshot that the job asks for. A timestamp without an offset is in the time zone.
+// Chosen returns the snapshot that the job asks for. A timestamp without an offset is interpreted in the given
+// time zone.
 func (l *Lake) Chosen(ctx context.Context, zone string) (*lake.Snapshot, error) {
 	var at lake.At
 	for _, c := range l.Choices {
@@ -164,7 +166,7 @@ func (l *Lake) Chosen(ctx context.Context, zone string) (*lake.Snapshot, error) 
 	return l.Snapshot(ctx, at)
 }
 
-// parseTime returns the zero time for other text.
+// parseTime parses a timestamp. It returns the zero time if the text is not one.
 func parseTime(text, zone string) time.Time {
 	place, err := time.LoadLocation(zone)
 	if err != nil {
@@ -174,7 +176,7 @@ func parseTime(text, zone string) time.Time {
 	return t
 }
 
-// Snapshot is lake.Table.Snapshot.
+// Snapshot calls lake.Table.Snapshot.
 func (l *Lake) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error) {
 	s, err := l.table.Snapshot(ctx, at)
 	isDataFile := l.Format == pb.Format_FORMAT_DELTA && FormatCalled(l.Name) != pb.Format_FORMAT_UNSPECIFIED
@@ -184,8 +186,9 @@ func (l *Lake) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error)
 	return s, lakeError(err)
 }
 
-// Earlier returns the snapshot that Chosen gave when the table was at a version. An Iceberg table's columns change
-// without a new snapshot, so those that the version was written with may be older than the job.
+// Earlier returns the snapshot that Chosen returned when the table was at the given version. An Iceberg table's
+// columns can change without a new snapshot, so the version's own columns may be out of date. Unless the job asks
+// for a version or time, Earlier uses the columns of chosen instead.
 func (l *Lake) Earlier(ctx context.Context, chosen *lake.Snapshot, version int64) (*lake.Snapshot, error) {
 	s, err := l.Snapshot(ctx, lake.At{Version: &version})
 	if err == nil && l.Format == pb.Format_FORMAT_ICEBERG && len(l.Choices) == 0 {
@@ -217,7 +220,8 @@ func (l *Lake) Files(ctx context.Context, s *lake.Snapshot, after *int64) (files
 	return files, nil
 }
 
-// Folder returns the folder of a snapshot's files as the job spells it, if it does.
+// Folder returns the table's folder as the job spells it. For a table in a catalog, it returns the snapshot's
+// folder.
 func (l *Lake) Folder(s *lake.Snapshot) string {
 	switch {
 	case location.IsCatalog(l.Name):
@@ -228,7 +232,8 @@ func (l *Lake) Folder(s *lake.Snapshot) string {
 	return location.Clean(l.Name)
 }
 
-// lakeError makes a problem of a table that another worker may be able to read. It returns other errors unchanged.
+// lakeError converts err to a Problem if another worker may be able to read the table. It returns other errors
+// unchanged.
 func lakeError(err error) error {
 	switch {
 	case isOutside(err):
@@ -239,10 +244,11 @@ func lakeError(err error) error {
 	return err
 }
 
-// NoLakeFile returns the only fragment of a table without files. Readers leave it out.
+// NoLakeFile returns a placeholder fragment for a table without files. Readers skip it.
 func NoLakeFile() []*workpb.Fragment { return []*workpb.Fragment{lakeFragment(nil, &lake.File{})} }
 
-// ListCurrent is List for a client, whose source may be a table. That has the files of its chosen snapshot.
+// ListCurrent is like List, but for a client, whose source may be a table. For a table, it returns the files of
+// the chosen snapshot.
 func ListCurrent(ctx context.Context, src *pb.Source, zone string) ([]*workpb.Fragment, error) {
 	l, err := FindLake(ctx, src, Options{})
 	if err != nil {

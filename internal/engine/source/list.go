@@ -24,15 +24,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// List returns the fragments of a source, in the order of its entries. The files of a folder,
-// with all folders below, or of a pattern are sorted by name, folder by folder. An existing path
-// is no pattern. Folders and patterns omit names that begin with a dot or an underscore, unless
-// they name a partition, or the pattern's part begins with the same character. They add each file once, but a file is read
-// as often as its own path is given. Links are followed, unless they form a loop or lead out of
-// the data roots. A folder with an unfinished commit is an error that matches ErrUnfinished.
-// A zip or tar file works as a folder, so a.zip/*.csv names members of a.zip.
+// List returns the fragments of a source, in the order of its entries.
 //
-// The fragments of files have a path, a size and a time, and objects a version; Sniff completes them.
+// A folder includes all its subfolders. The files of a folder or a pattern are sorted by name, folder by folder. A
+// path that exists is never treated as a pattern. Folders and patterns omit names that begin with a dot or an
+// underscore, unless the name is a partition, or that part of the pattern begins with the same character. Folders
+// and patterns add each file only once, but a file whose own path is given several times is read several times.
+//
+// Links are followed, unless they form a loop or lead out of the data roots. A folder with an unfinished commit
+// gives an error that matches ErrUnfinished. A zip or tar file works as a folder, so a.zip/*.csv names members of
+// a.zip.
+//
+// A file's fragment has a path, a size and a time. An object's fragment also has a version. Sniff fills in the
+// rest.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	list, err := ListNames(ctx, src, o)
 	if err != nil {
@@ -56,7 +60,8 @@ func (o Options) Measure(ctx context.Context, list []*workpb.Fragment) error {
 	})
 }
 
-// ListNames is List, but leaves the sizes and times of files to Sniff, which opens them anyway.
+// ListNames is like List, but doesn't read the files' sizes and times. Sniff adds them, since it opens the files
+// anyway.
 func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	switch r, records := src.GetRange(), src.GetRecords(); {
 	case r.GetTo()-r.GetFrom() < 0:
@@ -82,7 +87,7 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragme
 	return listCommitted(ctx, src, o)
 }
 
-// InlineFragment returns the only fragment of records that lie in no file.
+// InlineFragment returns the single fragment of an input whose records are not in a file.
 func InlineFragment(records int64) []*workpb.Fragment {
 	return []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
 }
@@ -93,7 +98,7 @@ func measure(f *workpb.Fragment, info os.FileInfo) {
 	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_BYTES, max(info.Size(), 1), -1
 }
 
-// listFiles lists a source once, and tells met about the folders that may be the output of a job.
+// listFiles lists a source once. It adds the folders that may be the output of a job to met.
 func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*workpb.Fragment, error) {
 	folder, err := filepath.Abs(Below(src, "."))
 	if err != nil {
@@ -104,10 +109,11 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 		return nil, err
 	}
 	var list []*workpb.Fragment
-	w, named := &walker{ctx: ctx, met: met, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
+	// named has each file so far. The value is true if an entry names the file by its own path.
+	w, named := &walker{ctx: ctx, met: met, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}, map[string]bool{}
 	add := func(path string, isFile bool, f *workpb.Fragment) {
 		again, known := named[path]
-		if len(src.GetFiles()) > 1 { // one entry names no file twice
+		if len(src.GetFiles()) > 1 { // a single entry can't name a file twice
 			named[path] = again || isFile
 		}
 		if !known || again && isFile {
@@ -169,7 +175,7 @@ func uploadedFragments(files *uploads.Files) (list []*workpb.Fragment) {
 	return list
 }
 
-// leadingIn counts the first fragments that a source names.
+// leadingIn returns how many fragments at the start of the list are named by a source.
 func leadingIn(src *pb.Source, fragments []*workpb.Fragment) (n int) {
 	scope, err := ScopeOf(src)
 	for err == nil && n < len(fragments) && scope.Contains(fragments[n].GetPath()) {
@@ -178,7 +184,8 @@ func leadingIn(src *pb.Source, fragments []*workpb.Fragment) (n int) {
 	return n
 }
 
-// noteSkipped counts what the entries match but the list lacks. Another entry may have named it.
+// noteSkipped reports the links, hidden files and special files that were skipped. It omits paths that are in the
+// list anyway, because another entry names them.
 func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) string, tell func(*pb.Note)) {
 	if len(w.links) > 0 {
 		tell(note.SkippedLinks.New("links", counted(len(w.links), "link", "links"), "reason", w.links[0].Error()))
@@ -254,8 +261,8 @@ func Folders(src *pb.Source, f *workpb.Fragment) string {
 // copiesFolder holds a client's copies of standard input and of pipes.
 const copiesFolder = "millrace-pipes"
 
-// CopyPath returns the path below folder for the copy of a pipe. The column filename of that
-// file has the pipe's name.
+// CopyPath returns the path below folder for the copy of a pipe. For the records of the copy, the column
+// "filename" shows the pipe's name.
 func CopyPath(folder, name string) string {
 	return filepath.Join(folder, copiesFolder, url.QueryEscape(name))
 }
@@ -270,8 +277,8 @@ func pipeName(path string) (string, bool) {
 	return name, err == nil && utf8.ValidString(name)
 }
 
-// resolveCopy follows the link that replaces a copy if standard input is a file. It returns
-// other paths unchanged.
+// resolveCopy follows the link that stands in for a copy when standard input is a file. It returns other paths
+// unchanged.
 func resolveCopy(path string) string {
 	if _, ok := pipeName(path); ok {
 		if real, err := filepath.EvalSymlinks(path); err == nil {
@@ -281,8 +288,8 @@ func resolveCopy(path string) string {
 	return path
 }
 
-// entry returns the files of a source's entry, and whether the entry is a file itself. Place is
-// the entry below the source's folder.
+// entry returns the files of a source's entry, and whether the entry is itself a file. The argument place is the
+// entry joined with the source's folder.
 func (w *walker) entry(entry, place string) (paths []string, isFile bool, err error) {
 	if entry == "" {
 		return nil, false, Problemf(`"": the path is empty`)
@@ -293,7 +300,7 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	if err := w.roots.Check(place); err != nil {
 		return nil, false, outside(place, err)
 	}
-	if w.roots.Plain() { // the check looks outside the data roots
+	if w.roots.Plain() { // skipped with data roots, because the check would look outside them
 		if err := roots.CheckParents(place); err != nil {
 			return nil, false, Problemf("%w", err)
 		}
@@ -335,8 +342,8 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	return nil, false, &Problem{fmt.Errorf("%s: %s", entry, none), NoMatch}
 }
 
-// missing reports whether a path names nothing. An odd name or a pattern may be too long for the
-// file system, or pass through a file.
+// missing reports whether an error means that a path doesn't exist. That includes a path that is too long or
+// passes through a file, as an odd name or a pattern may.
 func missing(err error) bool {
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) ||
 		errors.Is(err, syscall.ENAMETOOLONG) || errors.Is(err, syscall.EINVAL)
@@ -344,7 +351,7 @@ func missing(err error) bool {
 
 func isOutside(err error) bool { return errors.As(err, new(*roots.Outside)) }
 
-// outside returns the problem of a path that is not served. No worker serves a relative path.
+// outside returns the problem for a path outside the worker's data roots. No worker accepts a relative path.
 func outside(path string, err error) error {
 	if !location.IsAbs(path) {
 		return Problemf("%s: can't be used: %w", path, err)

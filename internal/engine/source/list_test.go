@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
-// tree makes a folder with files, and moves there.
+// tree creates a folder with files, and makes it the working directory.
 func tree(t *testing.T, paths ...string) {
 	t.Helper()
 	t.Chdir(awkward.Folder(t))
@@ -22,7 +22,7 @@ func tree(t *testing.T, paths ...string) {
 	}
 }
 
-// listed are the paths that entries name, below the current folder.
+// listed returns the paths that entries name, relative to the working directory.
 func listed(t *testing.T, entries ...string) ([]string, error) {
 	t.Helper()
 	fragments, err := List(t.Context(), files(entries...), Options{Threads: 2})

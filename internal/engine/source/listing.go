@@ -25,8 +25,8 @@ import (
 const (
 	// pageKeys is how many keys a server lists in one answer.
 	pageKeys = 1000
-	// fewFolders is the most folders that the pages so far may span for their prefix to be listed folder by folder.
-	// Smaller folders would take far more requests than pages do.
+	// fewFolders decides when a prefix is listed folder by folder: the pages so far must span at most this many
+	// folders. With many small folders, listing each would take far more requests than paging does.
 	fewFolders = 8
 )
 
@@ -43,7 +43,7 @@ type listing struct {
 
 	lock    sync.Mutex
 	files   []*workpb.Fragment
-	keys    map[string]bool // of files
+	keys    map[string]bool // the keys of the objects in files
 	skipped map[string]bool // as in walker
 	logs    map[string]bool // the URLs of folders that may be the log of a lakeFormat
 }
@@ -78,11 +78,11 @@ func listURLs(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*
 	return listings, remoteLakeProblem(ctx, src, listings)
 }
 
-// find takes the entry for an object, or else for a folder, or else for a pattern.
+// find resolves the entry. It tries the entry as an object, then as a folder, and then as a pattern.
 func (l *listing) find(ctx context.Context) error {
 	key := l.entry.Key
 	l.keys = map[string]bool{}
-	var denied error // S3 also denies a missing object, to a caller who may not list the whole bucket
+	var denied error // S3 answers "denied" for a missing object if the caller may not list the bucket
 	if l.entry.IsWeb() || key != "" && !strings.HasSuffix(key, "/") {
 		switch o, err := l.bucket.Stat(ctx, key); {
 		case err == nil:
@@ -116,8 +116,8 @@ func (l *listing) find(ctx context.Context) error {
 	return err
 }
 
-// standsForFolder reports whether an object is empty, and has objects below its key. Some tools mark a folder
-// in this way. A folder that may not be listed is no proof.
+// standsForFolder reports whether an object is empty and has objects below its key. Some tools mark a folder in
+// this way. It returns false if the folder may not be listed.
 func (l *listing) standsForFolder(ctx context.Context, o bucket.Object) (bool, error) {
 	if o.Size > 0 || l.entry.IsWeb() {
 		return false, nil
@@ -142,7 +142,7 @@ func (l *listing) dropMarkers() {
 	l.files = kept
 }
 
-// failsAllKeys reports whether a request about another key would have failed, too.
+// failsAllKeys reports whether an error would have occurred for any other key too.
 func failsAllKeys(err error) bool {
 	return errors.Is(err, bucket.ErrUnavailable) || errors.Is(err, bucket.ErrSetup)
 }
@@ -160,8 +160,8 @@ func (l *listing) listPattern(ctx context.Context, pattern string) error {
 	return nil
 }
 
-// list adds the objects that a pattern matches. Each round lists the folders that the last one has left. It
-// lists them from their start, because servers differ in the order of keys.
+// list adds the objects that a pattern matches. Each round lists the subfolders that the previous round found. It
+// lists each from its start, because servers differ in how they order keys.
 func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
 	p.withHidden = l.withHidden
 	for prefixes := []string{p.prefix()}; len(prefixes) > 0 && err == nil; {
@@ -178,10 +178,10 @@ func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
 	return err
 }
 
-// listFlat adds the objects with a prefix. It stops after a full page that lies mostly in folders, if few of
-// the folders so far may match.
+// listFlat adds the objects with a prefix, without regard to folders. It stops early if listing folder by folder
+// would be cheaper: most keys of a full page lie in subfolders, and few subfolders so far can match.
 func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (stopped bool, err error) {
-	var keys, inFolders int // of the page
+	var keys, inFolders int // counts for the current page
 	folders, previous := 0, ""
 	for o, err := range l.bucket.List(ctx, prefix, "", false) {
 		l.meet(p, o)
@@ -208,8 +208,7 @@ func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (st
 	return false, nil
 }
 
-// listLevel adds the objects with a prefix that are in none of its folders, and returns the folders that may
-// have more.
+// listLevel adds the objects directly under a prefix, and returns the subfolders that may hold more matches.
 func (l *listing) listLevel(ctx context.Context, p keyPattern, prefix string) (folders []string, err error) {
 	for o, err := range l.bucket.List(ctx, prefix, "", true) {
 		l.meet(p, o)
@@ -227,7 +226,7 @@ func (l *listing) listLevel(ctx context.Context, p keyPattern, prefix string) (f
 	return folders, nil
 }
 
-// meet notes the folder of a success mark or of a staged object, if the pattern may match files in it.
+// meet records the folder of a success mark or a staged object, if the pattern may match files in that folder.
 func (l *listing) meet(p keyPattern, o bucket.Object) {
 	folder, _, isStaged := strings.Cut(o.Key, "/"+StagingPrefix)
 	folder, isMark := strings.CutSuffix(folder, "/"+SuccessMark)
@@ -239,7 +238,7 @@ func (l *listing) meet(p keyPattern, o bucket.Object) {
 	}
 }
 
-// matches is keyPattern.match, and notes hidden names and the logs of tables.
+// matches calls keyPattern.match, and records hidden names and the logs of tables.
 func (l *listing) matches(p keyPattern, key string) bool {
 	ok, skipped := p.match(key)
 	l.lock.Lock()
@@ -255,7 +254,7 @@ func (l *listing) matches(p keyPattern, key string) bool {
 	return ok
 }
 
-// add ignores an object that was listed before.
+// add adds an object, unless it was listed before.
 func (l *listing) add(o bucket.Object) error {
 	l.lock.Lock()
 	defer l.lock.Unlock()
@@ -268,7 +267,8 @@ func (l *listing) add(o bucket.Object) error {
 	}
 	path := l.entry.WithKey(o.Key)
 	f := &workpb.Fragment{Path: path, Name: location.WithoutQuery(path), Version: o.Version}
-	modified := time.Unix(max(o.Modified.Unix(), 0), 0) // only listings have fractions, and a web server may give no time
+	// Use whole seconds, because only listings report fractions. A web server may report no time at all.
+	modified := time.Unix(max(o.Modified.Unix(), 0), 0)
 	measure(f, &roots.Info{Bytes: o.Size, Modified: modified})
 	l.files = append(l.files, f)
 	return nil

@@ -30,7 +30,7 @@ func HasNoRecords(name string) bool {
 		slices.ContainsFunc(foreignFormats, func(f foreignFormat) bool { return f.marks != nil && has(f.extensions) })
 }
 
-// openMade returns a file as one part. It follows no link out of a folder. The caller calls release.
+// openMade opens a file as one part. It follows no link that leads out of folder. The caller must call release.
 func openMade(ctx context.Context, src *pb.Source, folder string, f *workpb.Fragment) (_ processor.Part, release func() error, _ error) {
 	confined, err := roots.Open([]string{folder})
 	if err != nil {
@@ -61,8 +61,8 @@ func CopyMade(ctx context.Context, to io.Writer, folder, name string) error {
 	return err
 }
 
-// MadeRecords yields the records of a Parquet or Arrow file. In the format files, it yields one whose path is name.
-// Without withContent, that record is a *processor.Unread.
+// MadeRecords yields the records of a Parquet or Arrow file. For the format "files", it yields a single record
+// whose path is name. If withContent is false, that record is a *processor.Unread.
 func MadeRecords(ctx context.Context, src *pb.Source, path, name string, withContent bool) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := &workpb.Fragment{Path: path, Name: name}

@@ -19,7 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// newMapping finds a table's columns among the fields of a file, except those whose values the log has.
+// newMapping matches a table's columns with the fields of a file. It skips columns whose values are in the log,
+// such as partition values.
 func newMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[string]*string) (_ *processor.Mapping, err error) {
 	m := &processor.Mapping{Columns: make([]processor.Match, len(columns)), NeedsOwnReader: confusesDuckDB(stored, "file_index", "file_row_number")}
 	for i, c := range columns {
@@ -34,7 +35,8 @@ func newMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[st
 	return m, nil
 }
 
-// confusesDuckDB reports whether one of some fields, at any depth, has no name of its own.
+// confusesDuckDB reports whether any field, at any depth, has an empty name or the name of a sibling. Top-level
+// fields also must not have a name in taken.
 func confusesDuckDB(fields []arrow.Field, taken ...string) bool {
 	seen := map[string]bool{"": true}
 	for _, name := range taken {
@@ -49,8 +51,8 @@ func confusesDuckDB(fields []arrow.Field, taken ...string) bool {
 	return false
 }
 
-// findField returns the index of a column or a struct's member among its stored siblings; -1 if it is missing.
-// If both sides have IDs, names don't count: a new field may have the name of a dropped one.
+// findField returns the index of a column or a struct's member among the stored fields, or -1 if it is missing. If
+// both sides have IDs, names are ignored, because a new field may have the name of a dropped field.
 func findField(f *workpb.LakeField, stored []arrow.Field) int {
 	if f.GetId() != 0 && slices.ContainsFunc(stored, func(s arrow.Field) bool { return fieldID(s) > 0 }) {
 		return slices.IndexFunc(stored, func(s arrow.Field) bool { return fieldID(s) == int(f.GetId()) })
@@ -87,7 +89,7 @@ func partsOf(t arrow.DataType) (kind string, fields []arrow.Field) {
 	return "", nil
 }
 
-// match pairs a field with one of its stored siblings, and likewise its parts.
+// match pairs a table's field with the stored field siblings[at], and recursively pairs their children.
 func match(f *workpb.LakeField, siblings []arrow.Field, at int) (processor.Match, error) {
 	m := processor.Match{Name: f.GetName(), Type: lakeType(f), Index: -1}
 	if at < 0 || siblings[at].Type.ID() == arrow.NULL {
@@ -139,8 +141,8 @@ func widens(from arrow.DataType, typ string) bool {
 	}
 }
 
-// tableRecords converts records of a file to the columns of its table. It is the own reader's counterpart of the
-// projection that package sql gives to DuckDB.
+// tableRecords converts records of a file to the columns of its table. It does for Millrace's own reader what the
+// projection in package sql does for DuckDB.
 func tableRecords(ctx context.Context, file *processor.LakeFile, b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	var stored []arrow.ArrayData
 	for _, column := range b.Columns() {
@@ -161,7 +163,7 @@ func tableRecords(ctx context.Context, file *processor.LakeFile, b arrow.RecordB
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, b.NumRows()), nil
 }
 
-// mapped returns a field's values in the table's type. Rows is the length of its stored siblings.
+// mapped returns a field's values in the table's type. The argument rows is the length of the arrays in siblings.
 func mapped(ctx context.Context, m processor.Match, siblings []arrow.ArrayData, rows int) (arrow.Array, error) {
 	to := reader.TypeOf(m.Type)
 	if m.IsMissing() {
@@ -211,7 +213,8 @@ func widened(ctx context.Context, values arrow.Array, typ string) (arrow.Array, 
 	return format.Cast(ctx, values, reader.TypeOf(typ))
 }
 
-// Arrow's reader converts Spark's INT96 to nanoseconds. If these overflow, their last three digits are not 0.
+// Arrow's reader converts Spark's INT96 timestamps to nanoseconds. An overflow shows as a value whose last three
+// digits are not 0, and so also gives this error.
 var errNanoseconds = errors.New("a timestamp has nanoseconds, or is outside the years 1678 to 2261: only SQL can read it")
 
 func hasNanoseconds(c *array.Timestamp) bool {

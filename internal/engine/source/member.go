@@ -21,8 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// memberFile is an opened member of an archive. A stored member is a range of the archive, and a deflated one is
-// unpacked while it is read in order. All other reads go to an unpackedCopy.
+// memberFile is an opened member of an archive. An uncompressed member is read as a range of the archive. A
+// deflated member is unpacked on the fly as long as it is read in order. All other reads go to an unpackedCopy.
 type memberFile struct {
 	ctx      context.Context
 	options  Options
@@ -31,8 +31,8 @@ type memberFile struct {
 
 	lock     sync.Mutex
 	stored   *io.SectionReader // the member's bytes in the archive; nil before the first read
-	inflater io.Reader         // nil unless it is at checked
-	checked  int64             // how many of the first bytes are in sum
+	inflater io.Reader         // nil, or positioned at the offset in checked
+	checked  int64             // how many leading bytes sum covers
 	sum      uint32
 	copy     *unpackedCopy // nil before it is needed
 	err      error         // of the first failed read
@@ -40,7 +40,7 @@ type memberFile struct {
 
 // openMember opens a member without reading. The context must last until the file is closed.
 func openMember(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
-	if Stored(f).GetMember() != nil { // only a forged plan has this, and only the outer archive's path is verified
+	if Stored(f).GetMember() != nil { // refuse nesting: the plan is forged, and only one archive path is verified
 		return nil, processor.Fatal("%s: an archive in an archive can't be read", f.GetPath())
 	}
 	archive, err := openChecked(ctx, Stored(f), o)
@@ -105,7 +105,8 @@ func (m *memberFile) fill(p []byte, at int64) (err error) {
 	return nil
 }
 
-// locate finds the member's bytes. In a zip file they follow a header, whose length only the header has.
+// locate finds the member's bytes. In a zip file they follow a header of variable length, so it must read the
+// header.
 func (m *memberFile) locate() error {
 	const usualRest = 1 << 10
 	place := m.fragment.GetMember()
@@ -155,7 +156,7 @@ func (m *memberFile) fillFromCopy(p []byte, at int64) (err error) {
 	return err
 }
 
-// unpack opens the content of which fillFromCopy needs a copy.
+// unpack opens the content that fillFromCopy copies.
 func (m *memberFile) unpack() (io.ReadCloser, error) {
 	if m.fragment.GetMember().GetDeflatedBytes() == 0 {
 		return openCompressed(m.ctx, Stored(m.fragment), m.options)
@@ -184,13 +185,14 @@ func (m *memberFile) Close() error {
 	return m.archive.Close()
 }
 
-// memberVersion returns a text that changes with the content of a member or an archive, for the caches of the process.
-// An upload's path and time are only what its client claims, so jobs don't share them.
+// memberVersion returns a cache key that changes with the content of a member or an archive. Jobs don't share the
+// key of an upload, because its path and time are only what the client claims.
 func (o Options) memberVersion(f *workpb.Fragment) string {
 	return fmt.Sprint(VersionOf(Stored(f)), " ", Stored(f).GetCompression(), " ", f.GetMember().GetOffset(), " ", o.Uploads.Folder())
 }
 
-// memberObject offers a member to package excerpt, which copies what DuckDB needs of a Parquet file.
+// memberObject returns a member as an object for package excerpt, which copies the parts of a Parquet file that
+// DuckDB needs.
 func (o Options) memberObject(f *workpb.Fragment) processor.Object {
 	return processor.Object{
 		URL: f.GetPath(), Version: o.memberVersion(f), Size: f.GetSizeBytes(),

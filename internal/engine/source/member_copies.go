@@ -14,13 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 )
 
-// A compressed tar file can only be read from its start. So a process unpacks it once, and all readers of its members
-// share that copy. Otherwise the work would grow with the square of the members.
+// A compressed tar file can only be read from its start. So a process unpacks it once, and all readers of its
+// members share that copy. Otherwise the work would be quadratic in the number of members.
 
 const (
 	// copyLinger is how long an unused copy is kept.
 	copyLinger = 2 * time.Minute
-	// A new copy displaces the oldest unused ones beyond maxIdleCopies. Beyond maxIdleBytes, one for each core stays.
+	// When a new copy is made, the oldest unused copies are dropped until at most maxIdleCopies and maxIdleBytes
+	// remain. The limit on bytes always spares one copy per core.
 	maxIdleCopies, maxIdleBytes = 128, 1 << 30
 )
 
@@ -33,7 +34,7 @@ type copyKey struct {
 // unpackedCopy is a temporary file without a name.
 type unpackedCopy struct {
 	key  copyKey
-	turn chan struct{} // holds a value while a reader sets or checks file
+	turn chan struct{} // a lock, held while a reader sets or checks file
 	file *os.File      // nil until the copy is complete
 
 	users  int         // guarded by copies.lock, like expiry
@@ -47,7 +48,8 @@ var copies = struct {
 	idle  []*unpackedCopy // without users, the oldest first
 }{byKey: map[copyKey]*unpackedCopy{}}
 
-// takeCopy returns a complete copy, which the caller releases. If there is none, it reads the content that unpack opens.
+// takeCopy returns a complete copy, which the caller releases. If there is no copy yet, it makes one from the
+// content that unpack opens.
 func takeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.ReadCloser, error)) (_ *unpackedCopy, err error) {
 	c := useCopy(key)
 	select {
@@ -113,12 +115,12 @@ func dropOldCopies() {
 	for i, c := range slices.Backward(copies.idle) {
 		newer := len(copies.idle) - 1 - i
 		if bytes += c.key.size(); newer >= maxIdleCopies || bytes > maxIdleBytes && newer >= runtime.GOMAXPROCS(0) {
-			c.drop() // it moves only the copies that the loop has passed
+			c.drop() // safe in this loop: it shifts only copies that were already visited
 		}
 	}
 }
 
-// wake ends a copy's idle time. The caller holds copies.lock, as for drop.
+// wake takes a copy off the idle list. The caller of wake or drop must hold copies.lock.
 func (c *unpackedCopy) wake() {
 	if c.expiry != nil {
 		c.expiry.Stop()

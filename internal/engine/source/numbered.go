@@ -13,10 +13,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// numbered reports whether a file's positions are record numbers. That holds for files that can only
-// be read from their start: compressed files, other encodings than UTF-8, and binary files without blocks. Such a
-// file has as many positions as bytes unless Number has counted them, and the last one stands for all
-// further records.
+// numbered reports whether a file's positions are record numbers. That holds for files that can only be read from
+// their start: compressed files, text that is not UTF-8, and binary files without blocks. Unless Number has
+// counted its records, such a file has as many positions as bytes. The last position stands for all remaining
+// records.
 func (r *Reader) numbered(f *workpb.Fragment) bool {
 	return f.GetNumbered() || f.GetUnit().IsBytes() &&
 		(jobspec.Compresses(f.GetCompression()) || r.hasCodec() || encoded(r.source))
@@ -80,7 +80,7 @@ func (r *Reader) openNumbered(ctx context.Context, s *workpb.Split) (_ io.ReadCl
 	return format.Text{Reader: &pieces{next: next}, Closer: content, Start: int64(head) + skipped(f) + passed}, nil
 }
 
-// pieces reads the texts that next returns, until it returns an error and no text.
+// pieces is a reader over the texts that next returns. It ends when next returns an error and no text.
 type pieces struct {
 	next    func() ([]byte, error)
 	pending []byte

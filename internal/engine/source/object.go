@@ -21,23 +21,23 @@ import (
 const (
 	// leastBlock and mostBlock bound the bytes of one request.
 	leastBlock, mostBlock = headSize, 8 << 20
-	// aheadBytes is how far a reader's requests are ahead of it.
+	// aheadBytes is how far a reader prefetches.
 	aheadBytes = 32 << 20
-	// behindBytes is how much a reader keeps of what it has passed. The proof of a cut reads 16 MiB of a
-	// CSV file without quotes, and the batch then reads them again.
+	// behindBytes is how many bytes a reader keeps behind its current offset. Finding a record boundary in a CSV
+	// file without quotes reads 16 MiB, and the batch then reads these bytes again.
 	behindBytes = 17 << 20
 	// crowdedBlock replaces mostBlock while memory is short.
 	crowdedBlock = 1 << 20
 )
 
-// crowdedBytes is how much the open objects of a process may hold. Beyond it, each gets one small block at
-// a time. A job may have far more slots than cores.
+// crowdedBytes is how much memory the open objects of a process may hold. Above this limit, each object fetches
+// only one small block at a time. This matters because a job may have far more slots than cores.
 var crowdedBytes = int64(max(runtime.GOMAXPROCS(0), 4)) * 64 << 20
 
 // memoryShare lowers crowdedBytes, unless it is 0.
 var memoryShare atomic.Int64
 
-// LimitMemory gives the fetched blocks of the process at most a third of the memory of its batches.
+// LimitMemory limits the fetched blocks of the process to a third of bytes, which is the memory for its batches.
 func LimitMemory(bytes int64) { memoryShare.Store(bytes / 3) }
 
 // heldBytes is the size of the blocks of all open and upcoming objects.
@@ -75,11 +75,11 @@ func (r byteRange) firstBlock() byteRange {
 	return byteRange{r.from, r.from + (r.size()+blocks-1)/blocks}
 }
 
-// block is one request. Its last fields are valid once done is closed.
+// block is one request for a byte range. The fields with its result are valid once done is closed.
 type block struct {
 	byteRange
 	done chan struct{}
-	link linkwait.Meter // of the request
+	link linkwait.Meter // measures the request
 
 	bytes     []byte
 	err       error
@@ -105,7 +105,7 @@ type remote struct {
 	bucket rangeReader
 	object bucket.Object
 	spool  *Spool  // nil unless several batches read the same bytes
-	name   spooled // without a range
+	name   spooled // the object's key in the spool, without a range
 }
 
 func remoteOf(f *workpb.Fragment, o Options) (r remote, err error) {
@@ -157,10 +157,10 @@ type objectFile struct {
 	fragment *workpb.Fragment
 	ctx      context.Context
 	cancel   context.CancelFunc
-	// expected is the range that the reader will read in order. Elsewhere, blocks grow while reads follow
-	// each other.
+	// expected is the range that the reader will read sequentially. Outside this range, blocks get larger as long
+	// as reads are consecutive.
 	expected byteRange
-	// unneeded is how many bytes at the object's end are requested only when they are read.
+	// unneeded is the number of bytes at the object's end that are not prefetched.
 	unneeded int64
 
 	lock   sync.Mutex
@@ -201,7 +201,7 @@ func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 		switch {
 		case f.ctx.Err() != nil:
 			f.err = f.ctx.Err()
-		case b.cancelled: // an earlier reader of the batch has started it
+		case b.cancelled: // an earlier reader of the batch started the request
 			f.drop(func(held *block) bool { return held == b })
 		case b.err != nil:
 			f.err = readFailed(f.ctx, f.fragment, b.err)
@@ -233,7 +233,8 @@ func (f *objectFile) blockAt(at, size int64) *block {
 	return f.hold(f.fetch(f.ctx, byteRange{at, at + min(size, mostBlock, end-at)}))
 }
 
-// slide drops the blocks that are far from a read, and requests those after it. The read is in current.
+// slide drops the blocks that are far from the offset being read, and prefetches the following blocks. The block
+// current contains the offset.
 func (f *objectFile) slide(at int64, current *block) {
 	near := byteRange{at - behindBytes, at + behindBytes + aheadBytes}
 	if isCrowded() || f.fragment.GetWhole() {
@@ -268,7 +269,7 @@ func (f *objectFile) drop(unneeded func(*block) bool) {
 }
 
 // Stat describes the planned version, or returns the error of a failed read. Readers call verify before they
-// blame the content, and so get that error.
+// report bad content, so they see the read error instead.
 func (f *objectFile) Stat() (fs.FileInfo, error) {
 	f.lock.Lock()
 	defer f.lock.Unlock()

@@ -82,7 +82,7 @@ func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.
 
 func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
 	now := proto.CloneOf(f)
-	if archive := Stored(f); archive != f { // in another archive, the member has another place
+	if archive := Stored(f); archive != f { // if the archive has changed, the member may have moved
 		current, err := stat(ctx, archive, in)
 		if err == nil && !proto.Equal(current, archive) {
 			err = Changed(archive)
@@ -186,8 +186,8 @@ func (d *decompressor) gzip(raw io.Reader) error {
 	return m.next()
 }
 
-// members reads the members of a gzip file. Like zcat, it ignores the zeros with which a tape or a
-// block device pads the file.
+// members reads the members of a gzip file. Like zcat, it ignores the zero padding that a tape or a block device
+// adds.
 type members struct {
 	z   *gzip.Reader
 	raw *bufio.Reader

@@ -41,8 +41,8 @@ func (r remote) copy(ctx context.Context, offset, length int64, to io.Writer) er
 	return &bucket.Error{Location: r.object.Key, Kind: bucket.ErrChanged, Text: "has another size than its listing says"}
 }
 
-// isParquetObject reports whether an object's name or the job says that it is Parquet. Its footer will prove
-// that, so its start needs no request.
+// isParquetObject reports whether an object's name or the job says that it is Parquet. Reading the footer will
+// confirm this, so the object's start need not be fetched.
 func (s *sniffer) isParquetObject(f *workpb.Fragment) bool {
 	if !s.options.isRemote(f) || f.GetExtent() == 0 {
 		return false

@@ -40,10 +40,10 @@ func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
 		DirFolder: plan.GetInputFolder(),
 	}}
-	if plan.GetFormat() == pb.Format_FORMAT_FILES { // the planner may have detected it
+	if plan.GetFormat() == pb.Format_FORMAT_FILES { // the planner may have detected this format
 		r.input.MaxRecordBytes = cmp.Or(src.GetMaxRecordBytes(), jobspec.DefaultFileBytes)
 	}
-	if src.GetIgnoreErrors() { // a record that only disproves a guessed type is good, and restarts the job
+	if src.GetIgnoreErrors() { // a record that only disproves a guessed type is not ignored: it restarts the job
 		r.input.Ignores = func(bad *processor.BadRecord) bool { return !(&Widenings{Plan: plan}).Add(bad) }
 	}
 	r.assumedHeader = plan.GetAssumedHeader().GetNames()
@@ -113,7 +113,7 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 		p.Unread = func(ctx context.Context) processor.Records {
 			return unreadRecords(ctx, f, func(ctx context.Context) (arrow.Array, error) { return r.readFile(ctx, f) })
 		}
-	case formats.Of(r.input.Format).Decoded(): // has records only
+	case formats.Of(r.input.Format).Decoded(): // this format has no text, only records
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }
 		p.Compressed = jobspec.Compresses(f.GetCompression())
@@ -149,7 +149,8 @@ func (r *Reader) parquetPart(p processor.Part, s *workpb.Split) processor.Part {
 	return p
 }
 
-// fromFooter returns a function that reads a list from a Parquet file; an empty one if it can't be opened.
+// fromFooter returns a function that reads a list from a Parquet file's footer. The list is empty if the file
+// can't be opened.
 func fromFooter[T any](r *Reader, f *workpb.Fragment, read func(parquet.ReaderAtSeeker) []T) func() []T {
 	return func() []T {
 		file, err := r.options.open(context.Background(), f)
@@ -188,7 +189,7 @@ func check(f *workpb.Fragment, o Options) error {
 	return file.Close()
 }
 
-// withHead opens a split's text with all that precedes the first record.
+// withHead opens a split's text, preceded by everything that comes before the file's first record.
 func (r *Reader) withHead(s *workpb.Split) func(context.Context) (io.ReadCloser, error) {
 	return func(ctx context.Context) (io.ReadCloser, error) {
 		plain := *r

@@ -21,8 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// TestSplitsOwnEachRecordOnce cuts texts anywhere: the parts' texts, one after
-// the other, are the file's records, and none begins inside a record.
+// TestSplitsOwnEachRecordOnce cuts texts at arbitrary bytes. The parts' texts, concatenated, must equal the file's
+// records, and no part may begin inside a record.
 func TestSplitsOwnEachRecordOnce(t *testing.T) {
 	dir := t.TempDir()
 	rapid.Check(t, func(r *rapid.T) {
@@ -62,7 +62,7 @@ func checkOwnership(t testing.TB, r fataler, dir, text string, header bool, cuts
 	}
 }
 
-// body is a text without its mark and its header, which is its first line that is not empty.
+// body returns a text without its byte order mark and its header. The header is the first line that is not empty.
 func body(text string, header bool) string {
 	text = strings.TrimPrefix(text, "\ufeff")
 	for line := ""; header && text != "" && strings.Trim(line, "\r") == ""; {
@@ -198,7 +198,7 @@ func TestChangedWhileRead(t *testing.T) {
 	}
 }
 
-// compressions are ways to compress text, by a file's ending.
+// compressions maps a file extension to a function that compresses text.
 var compressions = map[string]func(string) []byte{
 	".gz": func(text string) []byte {
 		var b bytes.Buffer
@@ -246,7 +246,7 @@ func TestCompressed(t *testing.T) {
 	}
 }
 
-// twoBzips is "a,b\n1,2\n" and "3,4\n", compressed by bzip2 one behind the other.
+// twoBzips is two concatenated bzip2 streams, of "a,b\n1,2\n" and "3,4\n".
 const twoBzips = "425a6839314159265359bf87407f00000359000010000430003000200030c00869b28823278bb9229c28485fc3a0" +
 	"3f80425a68393141592653592d9fe7360000015800001000040c002000219a68334d173c5dc914e14240b67f9cd8"
 
@@ -337,8 +337,8 @@ func TestInline(t *testing.T) {
 	}
 }
 
-// Text comes without what stands before the first record, and with it for who wants
-// all of a file. Only what is so in the file may be read there.
+// Part.Open omits the text before the first record, and Part.All includes it. Part.Plain is set only if the file
+// holds the text unchanged.
 func TestAllOfAFile(t *testing.T) {
 	for name, c := range map[string]struct {
 		text, encoding string

@@ -36,7 +36,9 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := s.GetSource()
 		options := r.options
-		options.again = s.GetTo()-s.GetFrom() == 1 // a bad row is read to locate it, to name it and to set it aside
+		// A single row is probably a bad row, which is read several times: to locate it, to describe it and to set
+		// it aside.
+		options.again = s.GetTo()-s.GetFrom() == 1
 		in, err := openChecked(ctx, f, options)
 		if err != nil {
 			yield(nil, err)
@@ -101,8 +103,8 @@ func (r *Reader) rows(ctx context.Context, in File, s *workpb.Split, yield func(
 	return rows.Err()
 }
 
-// protect turns a panic of f into an error, since broken files make Arrow's readers panic. A panic
-// of the consumer, while *yielding is true, stays one.
+// protect turns a panic in f into an error, since broken files make Arrow's readers panic. A panic while *yielding
+// is true comes from the consumer, and is not recovered.
 func protect(yielding *bool, f func() error) (err error) {
 	defer func() {
 		if *yielding {
@@ -117,8 +119,8 @@ func protect(yielding *bool, f func() error) (err error) {
 
 func section(f io.ReaderAt, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
 
-// openParquet opens a Parquet file. Like DuckDB, the reader ignores the file's metadata, which is returned
-// beside it.
+// openParquet opens a Parquet file. Like DuckDB, the reader ignores the file's key-value metadata, which is
+// returned separately.
 func openParquet(in *io.SectionReader) (*file.Reader, metadata.KeyValueMetadata, error) {
 	pf, err := file.NewParquetReader(in)
 	if err != nil {
@@ -134,7 +136,7 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 	if err != nil {
 		return err
 	}
-	var groups []int // that overlap the split
+	var groups []int // the row groups that overlap the split
 	skip, end := s.GetFrom(), min(s.GetTo(), pf.NumRows())
 	for i, at := 0, int64(0); i < pf.NumRowGroups() && at < end; i++ {
 		if at += pf.MetaData().RowGroup(i).NumRows(); at > s.GetFrom() {
@@ -147,7 +149,7 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 	if err != nil || len(groups) == 0 {
 		return err
 	}
-	if object, ok := in.(*objectFile); ok && len(groups) == 1 { // its requests then end with the row group
+	if object, ok := in.(*objectFile); ok && len(groups) == 1 { // don't prefetch beyond the row group
 		object.expected = groupBytes(pf.MetaData().RowGroup(groups[0]), s.GetSource().GetSizeBytes())
 	}
 	rows, err := fr.GetRecordReader(ctx, nil, groups)
@@ -192,7 +194,7 @@ func hasLists(pf *file.Reader) bool {
 	return false
 }
 
-// groupBytes returns the range of a row group's chunks, in a file of a size.
+// groupBytes returns the byte range of a row group's column chunks. The argument size is the file's size.
 func groupBytes(g *metadata.RowGroupMetaData, size int64) byteRange {
 	all := byteRange{from: size}
 	for i := range g.NumColumns() {

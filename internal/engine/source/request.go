@@ -12,8 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// RequestFailure returns the failure of an attempt whose request to a bucket or web server has failed; nil
-// for other errors. None of its classes halves a batch or sets a record aside.
+// RequestFailure converts the error of a request to a bucket or web server to an attempt's failure. It returns nil
+// for other errors. Such a failure never causes a batch to be halved or a record to be set aside.
 func RequestFailure(err error) *processor.Failure {
 	switch {
 	case !errors.As(err, new(*bucket.Error)):
@@ -28,8 +28,8 @@ func RequestFailure(err error) *processor.Failure {
 
 type watchKey struct{}
 
-// WatchReads returns a context that stores the first failed read of an object. The error of such a read
-// passes through decoders, DuckDB and the user's code, any of which may take it for bad data.
+// WatchReads returns a context that stores the first failed read of an object in first. The error of such a read
+// passes through decoders, DuckDB and the user's code, any of which may mistake it for bad data.
 func WatchReads(ctx context.Context, first *atomic.Pointer[processor.Failure]) context.Context {
 	return context.WithValue(ctx, watchKey{}, first)
 }
@@ -49,7 +49,7 @@ func readFailed(ctx context.Context, f *workpb.Fragment, err error) error {
 	return report(ctx, failure)
 }
 
-// ReportFailure is readFailed for any other request, such as a write.
+// ReportFailure is like readFailed, but for any other request, such as a write.
 func ReportFailure(ctx context.Context, err error) error {
 	if failure := RequestFailure(err); failure != nil {
 		return report(ctx, failure)

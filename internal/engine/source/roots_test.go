@@ -15,7 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hostile is a folder with a root, whose links lead everywhere, and secrets.
+// hostile creates a folder with a data root and with secrets outside it. The root has links that lead inside and
+// outside.
 func hostile(t *testing.T) (base string, o Options) {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())
@@ -90,13 +91,13 @@ func TestListOutsideOfRoots(t *testing.T) {
 	}
 }
 
-// Who may write into a folder can put a link there that leads elsewhere: the others' files
-// are read all the same, and their user is told.
+// Anyone who may write into a folder can add a link that leads out of the roots. The other files are still read,
+// and the user gets a note.
 func TestALinkThatLeadsOut(t *testing.T) {
 	base, o := hostile(t)
 	for entry, want := range map[string]struct {
 		files int
-		note  string // a part of it
+		note  string // a part of the expected note
 	}{
 		"root": {4, "skipped 5 links, the first because " + base + "/root/etc/etc"}, "root/*/*.csv": {3, base + "/root/file/s.csv"}, "root/plain": {1, ""},
 	} {
@@ -113,7 +114,7 @@ func TestALinkThatLeadsOut(t *testing.T) {
 	}
 }
 
-// A coordinator's lease may name any file: readers go through the same door.
+// A coordinator's lease may name any file, so readers check the data roots too.
 func TestReadOutsideOfRoots(t *testing.T) {
 	base, o := hostile(t)
 	for path, served := range map[string]bool{

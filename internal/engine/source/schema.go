@@ -18,12 +18,12 @@ import (
 // commonSchema converts the records of all files of a batch to one schema: the plan's columns, in
 // its order and its types. A column that a file lacks is NULL.
 type commonSchema struct {
-	columns []*workpb.Column // the plan's; the first file's if the plan has none
+	columns []*workpb.Column // from the plan, or from the first file if the plan has none
 	several bool             // the batch has more than one part
 
 	lock   sync.Mutex
 	schema *arrow.Schema // nil before the first records
-	theirs *arrow.Schema // of the latest records
+	theirs *arrow.Schema // the schema of the latest input records
 	from   []int         // the index of each column in theirs; -1 if it is missing
 }
 
@@ -51,8 +51,8 @@ func (s *commonSchema) convert(ctx context.Context, b arrow.RecordBatch) (arrow.
 	return array.NewRecordBatch(s.schema, columns, b.NumRows()), nil
 }
 
-// find locates the plan's columns in a file's schema. If Arrow has several types for one of DuckDB's,
-// the first file decides.
+// find locates the plan's columns in a file's schema. If several Arrow types correspond to a column's DuckDB type,
+// the first file decides which is used.
 func (s *commonSchema) find(theirs *arrow.Schema) {
 	if theirs == s.theirs {
 		return

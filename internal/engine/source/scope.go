@@ -23,7 +23,7 @@ type Scope struct {
 
 	withHidden bool // as in walker
 
-	archives *Scope // of the archives that entries reach into; may be nil
+	archives *Scope // the scope of the archives that entries reach into; may be nil
 
 	source *pb.Source
 	lake   atomic.Pointer[string] // the folder of the source's table; nil before AddLake
@@ -44,7 +44,7 @@ func ScopeOf(src *pb.Source) (*Scope, error) {
 	return s, err
 }
 
-// scopeOutside is ScopeOf without the archives that entries reach into.
+// scopeOutside is like ScopeOf, but omits the archives that entries reach into.
 func scopeOutside(src *pb.Source) (*Scope, error) {
 	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}, withHidden: src.GetHidden(), source: src}
 	for _, entry := range src.GetFiles() {
@@ -75,8 +75,8 @@ func scopeOutside(src *pb.Source) (*Scope, error) {
 	return s, nil
 }
 
-// AddLake adds all files in the folder of the source's Delta or Iceberg table, if it has one. Only the table or its
-// catalog knows that folder, so the first call reads from them.
+// AddLake extends the scope to all files in the folder of the source's Delta or Iceberg table, if the source is
+// such a table. The first call reads the table or its catalog to find that folder.
 func (s *Scope) AddLake(ctx context.Context, o Options) error {
 	if s.lake.Load() != nil {
 		return nil

@@ -20,8 +20,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A fragment with a section opens as a file that has only the head and the new records, and that never grows. So
-// sampling, cutting and all steps treat it like any file. Only the offsets of records count the skipped bytes.
+// A fragment with a section opens as a virtual file that has only the head and the new records, and that never
+// grows. So sampling, cutting and all steps can treat it like any other file. Only the offsets of records include
+// the skipped bytes.
 
 // MayGrow returns a copy of a listed file that stays readable while the file grows.
 func MayGrow(f *workpb.Fragment) *workpb.Fragment {
@@ -40,7 +41,7 @@ func storedEnd(f *workpb.Fragment) int64 {
 	return f.GetSizeBytes() + skipped(f)
 }
 
-// fromStart returns a fragment with its skipped records.
+// fromStart returns a fragment that also includes the records that f's section skips.
 func fromStart(f *workpb.Fragment) *workpb.Fragment {
 	if skipped(f) == 0 {
 		return f
@@ -66,7 +67,7 @@ func (s sectionFile) ReadAt(p []byte, at int64) (n int, err error) {
 	return n + more, err
 }
 
-// Stat describes the file as it was planned. It fails if the file has changed in another way than by growing.
+// Stat describes the file as it was planned. It fails if the file has changed in any way other than by growing.
 func (s sectionFile) Stat() (fs.FileInfo, error) {
 	info, err := s.File.Stat()
 	if err != nil {
@@ -145,7 +146,8 @@ func (r *Reader) openContent(ctx context.Context, f *workpb.Fragment) (fileid.Co
 	return file, size, err
 }
 
-// nextRecord returns the start of the record after the first done bytes. Only a line end may lie between.
+// nextRecord returns the start of the record after the first done bytes. It returns ErrRecordGrown if anything but
+// a line end lies in between.
 func (r *Reader) nextRecord(file io.ReaderAt, all Unread, done int64) (int64, error) {
 	next, err := r.dialect.Start(file, all.To, all.From, done)
 	if err != nil || next == done {
@@ -158,7 +160,7 @@ func (r *Reader) nextRecord(file io.ReaderAt, all Unread, done int64) (int64, er
 	return next, err
 }
 
-// lastRecordEnd returns the end of the last record that more text can't change.
+// lastRecordEnd returns the end of the last record that can't change if the file grows.
 func (r *Reader) lastRecordEnd(file io.ReaderAt, u Unread) (int64, error) {
 	for window := int64(headSize); window/4 <= max(r.dialect.MaxRecord, headSize); window *= 4 {
 		at, err := r.dialect.Start(file, u.To, u.From, u.To-window)

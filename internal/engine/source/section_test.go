@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A file is seen at any two sizes while it grows. The section between them is cut anywhere.
+// A growing file is listed at two arbitrary sizes. The section between them is cut at arbitrary bytes.
 func TestSectionHasTheNewRecordsAtTheirOffsets(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "a.csv")
 	csv := &pb.Csv{Delimiter: new(","), Quote: new(`"`), Header: new(true)}

@@ -26,7 +26,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Shape is the columns that some files with a schema have in common.
+// Shape describes the columns that a group of files has in common, in a format that stores a schema.
 type Shape struct {
 	// Path is the first of these files.
 	Path string
@@ -42,17 +42,18 @@ type Shape struct {
 	Folders map[string]string
 	// Retyped says how some columns change even if no query reads them, by name.
 	Retyped map[string]string
-	// Losses say what a query loses of some columns, by name: see format.LostOnReading.
+	// Losses maps column names to what is lost when a query reads the column. See format.LostOnReading.
 	Losses map[string]string
 	// Zones has the time zones of timestamp columns, by name, unless they are UTC.
 	Zones map[string]string
 	// Variants has the results of format.VariantOf, by column.
 	Variants map[string]string
-	// Metadata has the keys of other programs' metadata, by column. The file's own are under "".
+	// Metadata maps column names to the keys of the metadata that other programs have stored. The file's own keys
+	// are under "".
 	Metadata map[string][]string
 }
 
-// nullType is the type of a column without values. The type in another file replaces it.
+// nullType is the type of a column without values. If another file gives the column a type, that type is used.
 const nullType = `"NULL"`
 
 // readShapes finds the columns and the rows of files with a schema.
@@ -134,13 +135,13 @@ func difference(a, b *Shape) string {
 	return ""
 }
 
-// columnAt returns the index of a column's name, in any case; -1 if there is none.
+// columnAt returns the index of the named column, ignoring case, or -1 if there is none.
 func columnAt(columns []*workpb.Column, name string) int {
 	return slices.IndexFunc(columns, func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), name) })
 }
 
-// shapeOf describes a file with a schema. Recorded is the Arrow schema that its writer has recorded, and keys are
-// those of the file's metadata.
+// shapeOf describes a file with a schema. The argument recorded is the Arrow schema that the file's writer stored
+// in it, and keys are the keys of the file's metadata.
 func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape {
 	if text, _ := recorded.Metadata().GetValue("pandas"); isPlainFrame(text) {
 		keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return key == "pandas" })
@@ -185,10 +186,10 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 	return shape
 }
 
-// impliedDtype matches the types that pandas also chooses without its metadata.
+// impliedDtype matches the types that pandas would choose even without its metadata.
 var impliedDtype = regexp.MustCompile(`^(object|str|bool|(u?int|float)\d+|(datetime|timedelta)64\[.*)$`)
 
-// isPlainFrame reports whether pandas' metadata only repeats the schema, and numbers the rows.
+// isPlainFrame reports whether pandas' metadata adds nothing to the schema except a default row index.
 func isPlainFrame(metadata string) bool {
 	type index struct {
 		Name        string
@@ -209,7 +210,8 @@ func isPlainFrame(metadata string) bool {
 		!slices.ContainsFunc(frame.Columns, func(c column) bool { return !impliedDtype.MatchString(c.Dtype) })
 }
 
-// shared returns the one Shape of all files that are described alike. Stored tells their schemas apart.
+// shared returns the single Shape that all files with the same description share. The argument stored is the
+// file's schema as text, which is part of the description.
 func (s *sniffer) shared(stored string, shape *Shape) *Shape {
 	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Columns, shape.Marked, shape.Folders, shape.Losses, shape.Retyped, shape.Zones, shape.Variants, shape.Metadata}), shape)
 	return known.(*Shape)
@@ -229,7 +231,7 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return excerpt.Empty(in, f.GetSizeBytes()) })
 }
 
-// remoteShape is parquetShape for an object.
+// remoteShape is like parquetShape, but for an object.
 func (s *sniffer) remoteShape(f *workpb.Fragment, footer *excerpt.Footer) (*Shape, error) {
 	empty := footer.Empty()
 	pf, metadata, err := openParquet(section(bytes.NewReader(empty), int64(len(empty))))
@@ -241,11 +243,13 @@ func (s *sniffer) remoteShape(f *workpb.Fragment, footer *excerpt.Footer) (*Shap
 	return s.shapeOfParquet(f, pf.MetaData().Schema, metadata, func() ([]byte, error) { return empty, nil })
 }
 
-// shapeOfParquet returns the shape of a file. It calls empty for the Empty of a new shape.
+// shapeOfParquet returns the shape of a file. For a new shape, it calls empty to get Shape.Empty.
 func (s *sniffer) shapeOfParquet(f *workpb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error)) (_ *Shape, err error) {
-	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0 // it hides the row numbers that DuckDB cuts by
+	// A column named file_row_number hides the row numbers that DuckDB cuts by.
+	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0
 	stored, encoded := schema.String(), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
-	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded)) // pandas records another schema in each file
+	// Hash the footer's description, because pandas records a different schema in each file.
+	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded))
 	if known, ok := s.shapes.Load(footer); ok {
 		return known.(*Shape), nil
 	}
@@ -308,8 +312,9 @@ var plainTypes = []parquet.Type{parquet.Types.Boolean, parquet.Types.Int32, parq
 // maxRowGroupCuts limits the cuts of all Parquet files of a table, which are part of the plan.
 const maxRowGroupCuts = 8192
 
-// setRowGroups gives a file its rows, and cuts at its later row groups: at all, or at most of them at even
-// distances. A cut inside a row group makes two batches decompress it. Groups has the rows of each.
+// setRowGroups sets a file's number of rows, and adds cuts between its row groups, whose sizes are in groups. If
+// there are too many row groups, it cuts at evenly spaced ones. A cut inside a row group would make two batches
+// decompress the group.
 func (s *sniffer) setRowGroups(f *workpb.Fragment, rows int64, groups []int64) {
 	setRows(f, rows)
 	f.Cuts = nil
@@ -326,7 +331,8 @@ func setRows(f *workpb.Fragment, n int64) {
 	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_ROWS, max(n, 1), n
 }
 
-// decodedShape also lets a file be cut between its blocks. A file without blocks stays whole.
+// decodedShape returns the shape of a file that a codec reads, and sets cuts between its blocks. A file without
+// blocks stays whole.
 func (s *sniffer) decodedShape(in File, i int) (*Shape, error) {
 	f := s.fragments[i]
 	if f.Whole = !s.traits[i].blocks || f.GetCompression() != pb.Compression_COMPRESSION_NONE; f.Whole {

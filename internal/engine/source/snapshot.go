@@ -10,9 +10,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// OfSnapshot returns a plan with the format and the columns of a Delta or Iceberg table, and one fragment for
-// each of some of its files. It replaces List and Sniff, and opens nothing. Call CountRows for the fragments
-// that the job will read. Given is the table's folder as the column filename should spell it.
+// OfSnapshot returns a plan with the format and the columns of a Delta or Iceberg table, and one fragment for each
+// of the given files. It replaces List and Sniff, and opens nothing. Call CountRows for the fragments that the job
+// will read. The argument given is the table's folder, spelled as it should appear in the column "filename".
 func OfSnapshot(s *lake.Snapshot, files []*lake.File, given string) (*workpb.Plan, error) {
 	plan := &workpb.Plan{Format: pb.Format_FORMAT_PARQUET, LakeSchema: &workpb.LakeSchema{TableId: s.ID, Fields: lakeFields(s.Columns)}}
 	if name := repeatedName(s.Columns); name != "" {

@@ -31,7 +31,7 @@ import (
 // The positions in a file of a Delta or Iceberg table count only the rows that are not deleted. So batches, counts
 // and bad records need no special case. Only the code that reads the file uses its own row numbers.
 
-// CountRows gives the fragments of OfSnapshot their number of records where the log lacks it. It reads Iceberg's
+// CountRows sets the number of records of fragments from OfSnapshot, if the log lacks it. It reads Iceberg's
 // positional deletes, and the footers of files that have no statistics.
 func CountRows(ctx context.Context, fragments []*workpb.Fragment, o Options) error {
 	return o.ForEach(ctx, fragments, func(i int) (err error) {
@@ -86,7 +86,8 @@ func (o Options) lakeFooter(ctx context.Context, f *workpb.Fragment, tableID str
 	return stored, rows, err
 }
 
-// maxRowsWithDeletes limits a file that has deleted rows. A query gets one bit for each of its rows.
+// maxRowsWithDeletes limits the rows of a file that has deleted rows, because a query gets a bitmap with one bit
+// per row.
 const maxRowsWithDeletes = math.MaxInt32
 
 // deletedRows reads the numbers of a file's deleted rows.
@@ -143,17 +144,19 @@ func newLakeTable(s *workpb.LakeSchema) lakeTable {
 }
 
 func digestOf(m proto.Message) [sha256.Size]byte {
-	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // it has come in a message
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // can't fail: m was decoded from a message
 	return sha256.Sum256(encoded)
 }
 
-// The batches of a file, and of a joined table, share what they have read of footers and deletes.
+// These caches hold footers and deleted rows, so that the batches that read one file, or join one table, don't
+// each read them again.
 var (
 	lakeFiles memo[*processor.LakeFile]
 	mappings  memo[*processor.Mapping]
 )
 
-// memo keeps values by the digests of a table and of something in it. It forgets all when it is full.
+// memo is a cache whose keys are the digests of a table and of an item in it. It drops all entries when it is
+// full.
 type memo[V any] struct {
 	lock   sync.Mutex
 	values map[[2][sha256.Size]byte]V
@@ -225,7 +228,7 @@ func (r *Reader) lakeFile(ctx context.Context, f *workpb.Fragment) (*processor.L
 
 // storedRows converts the positions [from, to) to the file's own row numbers.
 func storedRows(deleted *roaring64.Bitmap, from, to int64) (int64, int64) {
-	row := func(position int64) int64 { // the first row up to which position+1 rows remain
+	row := func(position int64) int64 { // the row number of the undeleted row at a position
 		remain := func(skipped int) bool { return int(deleted.Rank(uint64(position)+uint64(skipped))) <= skipped }
 		return position + int64(sort.Search(int(deleted.GetCardinality()), remain))
 	}
@@ -235,7 +238,7 @@ func storedRows(deleted *roaring64.Bitmap, from, to int64) (int64, int64) {
 	return row(from), row(to-1) + 1
 }
 
-// resolve is Part.Resolve.
+// resolve implements Part.Resolve.
 func (r *Reader) resolve(ctx context.Context, p processor.Part, f *workpb.Fragment) (_ processor.Part, err error) {
 	if p.Lake, err = r.lakeFile(ctx, f); err != nil {
 		return p, err
@@ -248,7 +251,7 @@ func (r *Reader) resolve(ctx context.Context, p processor.Part, f *workpb.Fragme
 	return p, nil
 }
 
-// lakeRows is parquetRows for a table's file. The records have the table's columns, and no deleted rows.
+// lakeRows is like parquetRows, but for a table's file. The records have the table's columns, and no deleted rows.
 func (r *Reader) lakeRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	file, err := r.lakeFile(ctx, s.GetSource())
 	if err != nil {
@@ -270,8 +273,8 @@ func (r *Reader) lakeRows(ctx context.Context, in File, s *workpb.Split, yield f
 	return cmp.Or(err, invalid)
 }
 
-// remaining returns the rows [from, to) of a file that are not deleted; nil if there are none. They are in a
-// batch that begins at the row first.
+// remaining returns the rows [from, to) of a file that are not deleted, or nil if there are none. It takes them
+// from batch b, which begins at row number first.
 func remaining(b arrow.RecordBatch, first, from, to int64, deleted *roaring64.Bitmap) (_ arrow.RecordBatch, err error) {
 	runs, rows, next := make([][]arrow.Array, b.NumCols()), int64(0), deleted.Iterator()
 	for next.AdvanceIfNeeded(uint64(from)); from < to; {

@@ -19,7 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// sparkTable plans a table that Spark has made, such as delta/testdata/vectors. Change may edit its description.
+// sparkTable plans a table that Spark has made, such as delta/testdata/vectors. The function change may edit the
+// table's description.
 func sparkTable(t *testing.T, name string, change func(*lake.Snapshot, *lake.File)) (*workpb.Plan, error) {
 	t.Helper()
 	folder, err := filepath.Abs(filepath.Join("../lake", name))

@@ -27,31 +27,33 @@ type Sniffed struct {
 	Format pb.Format
 	// Columns is nil for a format whose types are guessed.
 	Columns []*workpb.Column
-	// Documents means that JSON records are not one on each line, so that files can't be cut.
+	// Documents means that the JSON doesn't have one record per line, so the files can't be cut.
 	Documents bool
-	// FirstLines of CSV files; empty for long ones, and for files without a line.
+	// FirstLines has the first line of each CSV file. An entry is empty if the line is long, or the file has no
+	// line.
 	FirstLines []string
-	// Shapes are the different columns of files with a schema, in the order of the files.
+	// Shapes are the distinct sets of columns among files with a schema, in the order of the files.
 	Shapes []*Shape
 	// Mixed means that some shapes lack a column, or have it in another type.
 	Mixed bool
-	// Packed is why only programs can read a file, such as an archive; nil if there is none.
+	// Packed explains why only programs can read one of the files, such as an archive. It is nil if there is no
+	// such file.
 	Packed error
 	// Archive is the first file that stays packed; nil if there is none.
 	Archive *Archive
 }
 
-// peekSize is how many bytes of each file show its format.
+// peekSize is how many bytes of each file are read to detect its format.
 const peekSize = 4 << 10
 
 // longPeekSize replaces peekSize for JSON that begins with a long line of objects.
 const longPeekSize = 256 << 10
 
-// Sniff finds the format of a source's files, which must all have the same. It completes each
-// fragment: its compression, unit, extent, and whether it must stay whole.
+// Sniff detects the format of a source's files, which must all have the same format. It completes each fragment:
+// its compression, unit, extent, and whether it must stay whole.
 //
-// The first bytes show a binary format. For text, the extension gives the format, or else
-// FormatOfText does.
+// A binary format is detected by the first bytes. A text format is detected by the extension, or else by
+// FormatOfText.
 func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
 	switch src.GetFormat() {
 	case pb.Format_FORMAT_FILES:
@@ -79,7 +81,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		s.Documents, s.FirstLines[i] = s.Documents || t.document, t.first
 	}
 	for _, f := range fragments {
-		hasChecksum := f.Member != nil && f.Member.Crc32 != nil // only a read in order verifies it
+		hasChecksum := f.Member != nil && f.Member.Crc32 != nil // only a sequential read can verify the checksum
 		f.Whole = f.Whole || f.Compression != pb.Compression_COMPRESSION_NONE || hasChecksum || encoded(src) || s.Documents
 		if formats.Of(s.Format).Binary() { // such a file is also read by its path, and must not grow
 			f.Section = nil
@@ -102,7 +104,7 @@ type sniffer struct {
 	fragments []*workpb.Fragment
 	options   Options
 	traits    []traits // one for each fragment
-	shapes    sync.Map // of *Shape, by their description, and by the hash of a Parquet footer
+	shapes    sync.Map // *Shape values, keyed by description and by the hash of a Parquet footer
 
 	anyDocument atomic.Bool // a file's traits have document set
 }
@@ -110,8 +112,8 @@ type sniffer struct {
 // traits is what the name and the start of one file show.
 type traits struct {
 	format   pb.Format
-	guessed  bool   // only the text shows that it is CSV or lines
-	fields   int    // of each line, if it is guessed to be lines though it may be a table
+	guessed  bool   // the choice of CSV or lines rests only on the content
+	fields   int    // fields per line, if the file is guessed to be lines but may be a table
 	first    string // see Sniffed.FirstLines
 	blocks   bool   // see format.Codec.HasBlocks
 	document bool   // see Sniffed.Documents
@@ -204,8 +206,8 @@ func (s *sniffer) guess(f *workpb.Fragment, t *traits, head []byte) (err error) 
 	return nil
 }
 
-// settleGuesses gives one format to the files that are guessed to be CSV or lines. They are CSV if each
-// is a table, or has the first line of one, and no other file is lines.
+// settleGuesses chooses one format for all files that were guessed to be CSV or lines. It chooses CSV if each of
+// them looks like a table or has the same first line as a table, and no other file has the format lines.
 func (s *sniffer) settleGuesses() {
 	first := slices.IndexFunc(s.traits, func(t traits) bool { return t.guessed })
 	if first < 0 {
@@ -254,10 +256,10 @@ func (s *sniffer) longJSONStart(f *workpb.Fragment, head []byte) (_ []byte, err 
 	most := int64(peekSize)
 	switch {
 	case s.anyDocument.Load(): // all files are read as documents
-	case bytes.HasPrefix(text(), []byte("[")): // an array is one record if another line follows it
+	case bytes.HasPrefix(text(), []byte("[")): // an array is a single record if another line follows it
 		most += MaxRecordBytes(s.source)
 	case f.GetSizeBytes() > MaxRecordBytes(s.source) || f.GetCompression() != pb.Compression_COMPRESSION_NONE:
-		most = longPeekSize // objects must be documents if their line may be too long
+		most = longPeekSize // objects must be read as documents if their line may be too long
 	}
 	for size := int64(peekSize); size < most && int64(len(head)) == size && bytes.IndexByte(text(), '\n') < 0; {
 		size = min(most, max(8*size, longPeekSize))
@@ -266,7 +268,7 @@ func (s *sniffer) longJSONStart(f *workpb.Fragment, head []byte) (_ []byte, err 
 	return head, err
 }
 
-// look notes what the start of a text shows.
+// look records the traits that the start of a text shows.
 func (t *traits) look(head []byte) {
 	switch t.format {
 	case pb.Format_FORMAT_CSV:
@@ -276,7 +278,8 @@ func (t *traits) look(head []byte) {
 	}
 }
 
-// open opens a fragment's file. It measures a file from ListNames, and checks any other.
+// open opens a fragment's file. If the fragment comes from ListNames, open measures the file. Otherwise it checks
+// that the file is unchanged.
 func (s *sniffer) open(f *workpb.Fragment) (File, error) {
 	if f.GetExtent() > 0 {
 		return openChecked(s.ctx, f, s.options)
@@ -294,10 +297,10 @@ func (s *sniffer) open(f *workpb.Fragment) (File, error) {
 	return file, nil
 }
 
-// start sets a file's compression, and returns size bytes of its content, decompressed. Unless raw is
-// set, they are in UTF-8. They may be in the buffer.
+// start sets a file's compression, and returns the first size bytes of its decompressed content. Unless raw is
+// set, the bytes are converted to UTF-8. The result may share memory with buffer.
 func (s *sniffer) start(f *workpb.Fragment, buffer []byte, size int64, raw bool) ([]byte, error) {
-	f = fromStart(f) // a section's first record may look like another format; its compression is known
+	f = fromStart(f) // peek at the file's real start: a section's first record may look like another format
 	file, err := s.open(f)
 	if err != nil {
 		return nil, err
@@ -338,8 +341,7 @@ func firstLine(head []byte) string {
 	return strings.Clone(strings.TrimSuffix(line, "\r"))
 }
 
-// agree settles on one format for all files, and refuses what no reader can do. Empty files have
-// no vote.
+// agree chooses one format for all files, and refuses files that no reader can handle. Empty files are ignored.
 func (s *sniffer) agree() error {
 	if len(s.fragments) == 0 {
 		s.Format = cmp.Or(s.Format, pb.Format_FORMAT_LINES)

@@ -48,14 +48,14 @@ func TestSniff(t *testing.T) {
 		contents []string
 	}{
 		{"CSV", []string{"a.csv", "id,name\n1,x\n", "b.TSV", "a\tb\n", "c.psv", "{}\n"}},
-		{"CSV", []string{"a.log", "", "b.csv", "a,b\n"}}, // what is empty has no vote
+		{"CSV", []string{"a.log", "", "b.csv", "a,b\n"}}, // an empty file doesn't affect the format
 		{"CSV", []string{"a.csv", ""}},
 		{"JSON", []string{"a.jsonl", "{\"a\":1}\n", "b.ndjson", ""}},
 		{"JSON", []string{"a.unknown", "\ufeff{\"a\":1}\n{}"}},
 		{lines, []string{"a.unknown", "{not json}\n"}},
 		{lines, []string{"a.log", "{\"a\":1}\n"}},
 		{lines, []string{"noname", ""}},
-		{"Arrow n", []string{"a.csv", numbers(t, true, 1)}}, // the content is certain
+		{"Arrow n", []string{"a.csv", numbers(t, true, 1)}}, // the content overrules the name
 	} {
 		if got, err := sniffed(t, &pb.Source{}, c.contents...); got != c.want || err != nil {
 			t.Errorf("%.40q:\n got %q, %v\nwant %q", c.contents, got, err, c.want)
@@ -215,7 +215,7 @@ func TestSniffConflicts(t *testing.T) {
 	}
 }
 
-// First lines tell which files have a header of their own. Long ones are not kept.
+// First lines show which files have their own header. Long first lines are not kept.
 func TestFirstLines(t *testing.T) {
 	dir := t.TempDir()
 	_, s := planned(t, files(
@@ -234,7 +234,7 @@ func TestFirstLines(t *testing.T) {
 	}
 }
 
-// JSON that is no object a line can't be cut.
+// JSON that doesn't have one object per line can't be cut.
 func TestJSONDocuments(t *testing.T) {
 	array := func(n int) string { return "[" + strings.Repeat("1,", n-1) + "1]\n" }
 	for text, want := range map[string]bool{
@@ -278,8 +278,7 @@ func FuzzSniff(f *testing.F) {
 	})
 }
 
-// numbers is an Arrow file of record batches of some sizes, holding the
-// numbers from 0.
+// numbers returns an Arrow file with record batches of the given sizes, which hold the numbers from 0.
 func numbers(t *testing.T, stream bool, sizes ...int) string {
 	t.Helper()
 	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)

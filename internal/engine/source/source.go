@@ -1,5 +1,5 @@
-// Package source lists the files of a job's source, finds their formats, and reads parts of
-// them. The coordinator decides where batches end, and package reader what the text means.
+// Package source lists the files of a job's source, finds their formats, and reads parts of them. The coordinator
+// decides where batches end, and package reader parses the text.
 package source
 
 import (
@@ -33,27 +33,28 @@ type File = roots.File
 type Options struct {
 	// Roots list and open the files; nil allows all.
 	Roots *roots.Roots
-	// Network has the brokers that may be reached; all when nil.
+	// Network limits the brokers that may be reached; nil allows all.
 	Network *network.Rules
 	// Uploads are the files that the job's client has uploaded. If any of them are input, they
 	// replace the local files of Roots.
 	Uploads *uploads.Files
 	// Note takes a note for the job's user. It may be nil.
 	Note func(*pb.Note)
-	// Threads may work at once; one for each core if 0.
+	// Threads is the number of threads that may work at once; 0 means one per core.
 	Threads int
-	// Growing lets List return any number of files, also none for an entry, and names that are not UTF-8. Its
-	// caller selects a job's files.
+	// Growing means that the caller selects a job's files from the listing. List then accepts any number of files,
+	// entries without files, and names that are not UTF-8.
 	Growing bool
 	// Uncommitted lets List return the files of unfinished commits. A stream gets the rest in a later listing.
 	Uncommitted bool
 	// NoWait makes List report an unfinished commit at once.
 	NoWait bool
-	// BrokenLink takes each link without a target. If it is nil, such a link fails List.
+	// BrokenLink is called for each link without a target. If it is nil, such a link makes List fail.
 	BrokenLink func(path string)
 	// KeepPacked makes List return the archives that entries reach into, in place of their members.
 	KeepPacked bool
-	// NoMembers is the flag because of which List refuses the members of archives; empty if there is none.
+	// NoMembers makes List refuse the members of archives, unless it is empty. It names the flag that is the
+	// reason.
 	NoMembers string
 	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
 	AnyText bool
@@ -63,7 +64,8 @@ type Options struct {
 	EarlierFormat pb.Format
 	// OpenAll keeps Sniff from assuming that objects are like the sampled ones.
 	OpenAll bool
-	// FlagTable is the table that the flags in notes must name; empty if plain flags will do.
+	// FlagTable is the table name that notes must include in the flags that they suggest; empty if the flags need
+	// none.
 	FlagTable string
 	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
 	Starts *Starts
@@ -82,7 +84,7 @@ type Options struct {
 
 	ahead  *fetchAhead // nil unless the objects of a batch are read in order
 	opened File        // if not nil, open returns it
-	again  bool        // later attempts read the same bytes
+	again  bool        // later attempts will read the same bytes
 }
 
 // Below returns the path of a source's entry. A relative entry starts from the source's folder, or
@@ -109,8 +111,8 @@ func Served(src *pb.Source, in *roots.Roots) error {
 	return nil
 }
 
-// namesServer reports whether an entry is a table that a catalog or a database serves. The rules for connections
-// apply to it, and the files of a catalog's table are checked when they are opened.
+// namesServer reports whether an entry is a table in a catalog or a database. The network rules apply to such an
+// entry instead of the data roots. The files of a catalog's table are checked when they are opened.
 func namesServer(entry string) bool { return location.IsCatalog(entry) || jobspec.IsPostgres(entry) }
 
 // escapeMeta quotes the characters that have a meaning in patterns.
@@ -134,7 +136,8 @@ func (o Options) Path(path string) (string, error) {
 	return real, err
 }
 
-// isRemote reports whether requests read a fragment. Replay uploads a record under its object's URL.
+// isRemote reports whether a fragment is read by network requests. A URL doesn't prove that, because replay
+// uploads a record under its object's URL.
 func (o Options) isRemote(f *workpb.Fragment) bool {
 	return f.GetMember() == nil && (IsObject(f) && !o.Uploads.Has(f.GetPath()) || atOrigin(f, o.Roots))
 }
@@ -144,10 +147,10 @@ func atOrigin(f *workpb.Fragment, in *roots.Roots) bool {
 	return in.Origin() != nil && f.GetPath() != "" && !IsObject(f)
 }
 
-// originFile returns the planned version of such a file.
+// originFile returns the planned version of a file on the user's machine; see atOrigin.
 func originFile(f *workpb.Fragment) bucket.Object {
 	file := bucket.Object{Key: f.GetPath(), Size: storedEnd(f), Version: VersionOf(f), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
-	if f.GetSection() != nil { // a version that is one number lets the file grow
+	if f.GetSection() != nil { // a version that is a single number allows the file to grow
 		file.Version = fmt.Sprint(f.GetSection().GetEnds())
 	}
 	return file
@@ -165,7 +168,7 @@ func (o Options) open(ctx context.Context, f *workpb.Fragment) (File, error) {
 	return file, err
 }
 
-// openStored is open, but ignores a section.
+// openStored is like open, but ignores the fragment's section.
 func (o Options) openStored(ctx context.Context, f *workpb.Fragment) (File, error) {
 	switch {
 	case f.GetMember() != nil:
@@ -202,7 +205,7 @@ func Problemf(format string, args ...any) error {
 	return &Problem{fmt.Errorf(format, args...), Invalid}
 }
 
-// Elsewhere reports whether a worker that sees other files may not have the problem.
+// Elsewhere reports whether another worker, which sees other files, might not have the problem.
 func (p *Problem) Elsewhere() bool { return p.Kind != Invalid || errors.Is(p, fs.ErrNotExist) }
 
 // Unwrap returns the cause.
@@ -219,8 +222,8 @@ func MaxRecordBytes(src *pb.Source) int64 {
 	return jobspec.DefaultRecordBytes
 }
 
-// ForEach calls f with the index of each fragment, as each does. Objects get many threads, whatever the
-// number of cores.
+// ForEach calls f concurrently with the index of each fragment; see Options.each. For objects it uses many
+// threads, regardless of the number of cores.
 func (o Options) ForEach(ctx context.Context, fragments []*workpb.Fragment, f func(i int) error) error {
 	return o.withThreadsFor(fragments).each(ctx, len(fragments), f)
 }
@@ -232,8 +235,8 @@ func (o Options) withThreadsFor(fragments []*workpb.Fragment) Options {
 	return o
 }
 
-// each calls f for 0 to n-1 on several threads. It stops after an error, and returns that of the
-// smallest index.
+// each calls f for 0 to n-1 on several threads. It stops after an error, and returns the error with the smallest
+// index.
 func (o Options) each(ctx context.Context, n int, f func(i int) error) error {
 	var next atomic.Int64
 	var threads sync.WaitGroup

@@ -11,18 +11,18 @@ import (
 // maxSpoolBytes limits the disk space of a Spool.
 const maxSpoolBytes = 1 << 30
 
-// Spool keeps the blocks of numbered objects in a temporary file, because each batch reads such an object
-// from its start. A block that the disk can't take or return is fetched again. A nil Spool keeps nothing.
+// Spool caches the blocks of numbered objects in a temporary file, because each batch reads such an object from
+// its start. If the disk fails to store or return a block, the block is fetched again. A nil Spool caches nothing.
 type Spool struct {
 	Temp *temp.Folder
 	// MaxBytes lowers maxSpoolBytes, unless it is 0.
 	MaxBytes int64
 
 	lock    sync.Mutex
-	file    *os.File // has no name; nil before the first block
+	file    *os.File // already unlinked; nil before the first block
 	offsets map[spooled]int64
 	size    int64
-	job     uint64 // of the latest block
+	job     uint64 // the job that added the latest block
 }
 
 // spooled names a block.
@@ -48,7 +48,8 @@ func (s *Spool) get(key spooled) []byte {
 	return nil
 }
 
-// put adds a block. A full spool starts again with the next object.
+// put adds a block. A full spool ignores blocks until the first block of an object arrives, and then empties
+// itself.
 func (s *Spool) put(key spooled, bytes []byte) {
 	if s == nil {
 		return
@@ -84,7 +85,7 @@ func (s *Spool) write(bytes []byte) (err error) {
 	return err
 }
 
-// Forget frees the disk space when the job that has last added a block ends.
+// Forget is called when a job ends. It frees the disk space if that job added the latest block.
 func (s *Spool) Forget(job uint64) {
 	s.lock.Lock()
 	defer s.lock.Unlock()

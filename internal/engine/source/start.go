@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// ReadStart reads about the first n bytes of a fragment's text, up to a line end: decompressed, in
-// UTF-8, and without a byte order mark. It reads more if that is one line, because a header says
-// little about the records. The dialect is not yet known, so the text may end inside a quoted value.
+// ReadStart reads about the first n bytes of a fragment's text, up to a line end. The text is decompressed, in
+// UTF-8, and has no byte order mark. If n bytes hold only one line, it reads more, because a header says little
+// about the records. The dialect is not yet known, so the text may end inside a quoted value.
 func ReadStart(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (reader.Sample, error) {
 	in, err := openLines(ctx, src, f, o)
 	if err != nil {
@@ -44,15 +44,15 @@ func ReadStart(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64,
 	}
 }
 
-// ReadDocuments is ReadStart for JSON documents. The text has at least one whole record, if the
-// file has one, and may end inside the next.
+// ReadDocuments is like ReadStart, but for JSON documents. The text has at least one whole record, if the file has
+// any, and may end inside the next record.
 func ReadDocuments(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (reader.Sample, error) {
 	in, err := openLines(ctx, src, f, o)
 	if err != nil {
 		return reader.Sample{}, err
 	}
 	defer in.Close()
-	var text bytes.Buffer // as it is written, since the scanner removes the punctuation of arrays
+	var text bytes.Buffer // the original text, since the scanner removes the punctuation of arrays
 	dialect := &reader.Dialect{Format: reader.JSON, Documents: true, MaxRecord: MaxRecordBytes(src)}
 	_, err = reader.NewScanner(dialect, io.TeeReader(in, &text), 0).Next(make([]byte, max(n, 1<<10)))
 	if err == nil || err == io.EOF {
@@ -69,8 +69,8 @@ func openLines(ctx context.Context, src *pb.Source, f *workpb.Fragment, o Option
 	return NewReader(src, &workpb.Plan{Format: pb.Format_FORMAT_LINES}, o).open(ctx, &workpb.Split{To: f.GetExtent(), Source: f})
 }
 
-// WholeLines returns a text of unknown dialect up to its last \n. Without one, it returns the text
-// up to its last \r, unless a \n may still follow the only one.
+// WholeLines returns a text of unknown dialect up to its last \n. If there is no \n, it returns the text up to its
+// last \r. A single \r at the very end doesn't count, because a \n may still follow.
 func WholeLines(text []byte) []byte {
 	end := bytes.LastIndexByte(text, '\n')
 	if first := bytes.IndexByte(text, '\r'); end < 0 && first < len(text)-1 {

@@ -60,7 +60,8 @@ func TestUnknownEncoding(t *testing.T) {
 func TestSpread(t *testing.T) {
 	var fragments []*workpb.Fragment
 	for i := range 100 {
-		fragments = append(fragments, &workpb.Fragment{Unit: workpb.Unit_UNIT_BYTES, SizeBytes: int64(i % 2)}) // every other is empty
+		// Every other file is empty.
+		fragments = append(fragments, &workpb.Fragment{Unit: workpb.Unit_UNIT_BYTES, SizeBytes: int64(i % 2)})
 	}
 	fragments[51].SizeBytes = 7
 	picked := Spread(fragments, 4)

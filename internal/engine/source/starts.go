@@ -11,9 +11,9 @@ import (
 // maxStarts is how many record starts a worker remembers. Beyond that it forgets them all.
 const maxStarts = 8 << 10
 
-// Starts remembers record starts that were proven, by job and file. A proof that begins at a
-// nearby start is cheap, so neighbouring batches and halves don't repeat a long one. The zero
-// value is ready, and safe for use by several goroutines; nil remembers nothing.
+// Starts caches proven record starts, by job and file. Proving a record start is cheap if a nearby start is known,
+// so the cache saves neighbouring batches and halves from repeating a long scan. The zero value is ready to use,
+// and safe for concurrent use. A nil Starts caches nothing.
 type Starts struct {
 	lock  sync.Mutex
 	files map[jobFile][]provenStart // ordered by cut
@@ -30,7 +30,7 @@ type provenStart struct{ cut, start int64 }
 
 func byCut(p provenStart, cut int64) int { return cmp.Compare(p.cut, cut) }
 
-// before returns the start for the nearest cut at or before this one; -1 if there is none.
+// before returns the cached record start of the nearest cut at or before the given cut, or -1 if there is none.
 func (s *Starts) before(job uint64, f *workpb.Fragment, cut int64) int64 {
 	if s == nil {
 		return -1

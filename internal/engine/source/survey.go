@@ -31,15 +31,15 @@ const (
 	surveyFiles = 32
 	// surveyBytes is how much of each text file is read.
 	surveyBytes = 64 << 10
-	// surveyTries is how often a look begins, because other processes may remove the files that it has listed.
+	// surveyTries is how often a survey is tried, because other processes may remove the files that it has listed.
 	surveyTries = 3
 )
 
-// Survey is a look at a sample of the files in an output folder.
+// Survey examines a sample of the files in an output folder.
 type Survey struct {
 	Roots  *roots.Roots
 	Folder string
-	// Adds means that the job's files must fit the folder's. Otherwise no file is opened.
+	// Adds means that the job's files must fit the folder's existing files. Otherwise the survey opens no file.
 	Adds bool
 	// Format chooses among the files of a folder with several formats. It may be unspecified.
 	Format pb.Format
@@ -49,7 +49,7 @@ type Survey struct {
 
 // Held describes the files that an output folder holds.
 type Held struct {
-	// Sniffed has the files' columns too: those of CSV have the type "NULL", and lines have none.
+	// Sniffed includes the files' columns. CSV columns have the type "NULL", and files of lines have no columns.
 	Sniffed
 	// Files are the sample. There is at least one, and their names are relative to the folder.
 	Files []*workpb.Fragment
@@ -61,8 +61,8 @@ type Held struct {
 	Codec pb.ParquetCodec
 }
 
-// Look refuses a folder that another system manages, and describes its files. It returns nil if there are
-// none that a result must fit.
+// Look refuses a folder that another system manages, and describes the folder's files. It returns nil if there are
+// no files that a result must fit.
 func (s Survey) Look(ctx context.Context) (held *Held, err error) {
 	if err := CheckUnmanaged(ctx, s.Roots, s.Folder); err != nil {
 		return nil, err
@@ -82,8 +82,8 @@ func (s Survey) Look(ctx context.Context) (held *Held, err error) {
 	return nil, format.Misfit("they can't be read (%v); move that file away", err)
 }
 
-// describeFolder describes the files that hold a folder's records. Files such as README.txt don't count beside
-// those with columns.
+// describeFolder describes the files that hold a folder's records. If some files have columns, it ignores files
+// such as README.txt.
 func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, error) {
 	for _, prefers := range []func(pb.Format) bool{
 		func(f pb.Format) bool { return f != pb.Format_FORMAT_UNSPECIFIED },
@@ -124,7 +124,8 @@ func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, erro
 	return held, nil
 }
 
-// describeKept is Describe for the files that stay. If none does, the others give all but the columns.
+// describeKept calls Describe for the files that the job doesn't replace. If the job replaces all files, it
+// describes all of them, but without their columns.
 func (s Survey) describeKept(ctx context.Context, as pb.Format, names []string) (*Held, error) {
 	if kept := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return s.Replaced != nil && s.Replaced(name) }); len(kept) > 0 {
 		return s.Describe(ctx, as, kept)
@@ -136,8 +137,8 @@ func (s Survey) describeKept(ctx context.Context, as pb.Format, names []string) 
 	return held, err
 }
 
-// partitionColumnsOf returns the column of each folder in a file's path, up to the last that has one. It is ""
-// for a folder without.
+// partitionColumnsOf returns the partition column of each folder in a file's path, up to the last folder that
+// names one. The entry is "" for a folder that names no column.
 func partitionColumnsOf(name string) (columns []string) {
 	for i, folder := range strings.Split(path.Dir(name), "/") {
 		for column := range format.FolderValues(folder) {
@@ -175,7 +176,7 @@ func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*He
 	return h, err
 }
 
-// sample measures files at even distances, with the first and the last. It leaves out empty and missing ones.
+// sample measures evenly spaced files, including the first and the last. It omits empty and missing files.
 func (s Survey) sample(ctx context.Context, names []string) ([]*workpb.Fragment, error) {
 	files := make([]*workpb.Fragment, min(len(names), surveyFiles))
 	err := Options{Threads: bucket.Requests}.each(ctx, len(files), func(i int) error {
@@ -207,7 +208,7 @@ func (s Survey) measure(ctx context.Context, f *workpb.Fragment) error {
 	return err
 }
 
-// dropMadeUpColumn forgets the column that format.NewEncoder gives to an empty result without any.
+// dropMadeUpColumn removes the placeholder column that format.NewEncoder adds to an empty result without columns.
 func (h *Held) dropMadeUpColumn() {
 	isMadeUp := func(c *workpb.Column) bool { return c.GetName() == "json" && c.GetType() == "JSON" }
 	if slices.ContainsFunc(h.Shapes, func(s *Shape) bool { return len(s.Columns) == 1 && isMadeUp(s.Columns[0]) }) {
@@ -257,8 +258,8 @@ func (h *Held) readText(ctx context.Context, src *pb.Source, o Options) error {
 	return err
 }
 
-// readCSV names the columns after the first line, even if that seems to be a record: a header such as
-// country,2024 does.
+// readCSV takes the column names from the first line, even if that line looks like a record, as the header
+// "country,2024" does.
 func (h *Held) readCSV(samples []reader.Sample, maxRecord int64) {
 	usual := string(cmp.Or(format.OptionsCalled(h.Files[0].GetName()).Delimiter, ','))
 	given := reader.Given{Dialect: reader.Dialect{Format: reader.CSV, Delimiter: usual, Quote: '"', MaxRecord: maxRecord}, HasSkip: true, HasComment: true}
@@ -296,8 +297,8 @@ func (h *Held) readJSON(samples []reader.Sample) {
 	}
 }
 
-// ConcernsText reports whether the files matter to a program's own text, whose format is unknown. They do if their
-// names or their first bytes prove a format.
+// ConcernsText reports whether the existing files restrict what a program may write as text of unknown format.
+// They do if their names or their first bytes prove their format.
 func (h *Held) ConcernsText() bool {
 	return FormatCalled(h.Files[0].GetName()) == h.Format || formats.Of(h.Format).Binary()
 }
@@ -314,7 +315,8 @@ func (h *Held) Digest() []byte {
 	return hash.Sum(nil)
 }
 
-// Conflict says why readers can't take other files of the same format together with these; "" if they can.
+// Conflict explains why readers couldn't read these files together with other files of the same format. It returns
+// "" if they could.
 func (h *Held) Conflict(other *Held) string {
 	ours, theirs := format.NamesOf(h.Columns), format.NamesOf(other.Columns)
 	differ := fmt.Sprintf("they have the columns %.300s, and the result has %.300s", strings.Join(ours, ", "), strings.Join(theirs, ", "))

@@ -16,9 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// The limits of a look at an output folder. They keep its cost apart from the folder's size.
+// These limits keep the cost of surveying an output folder independent of the folder's size.
 const (
-	surveyEntries = 1000 // of one folder, without the hidden ones
+	surveyEntries = 1000 // entries per folder, not counting hidden ones
 	surveyLeaves  = 16   // folders with files
 	surveyFolders = 2000 // all folders, most of which may be empty
 	surveyDepth   = 32
@@ -93,11 +93,11 @@ type surveyWalk struct {
 	Survey
 	ctx             context.Context
 	files           []string // relative to the folder
-	folders, leaves int      // that were listed, and that had files
+	folders, leaves int      // counts of the folders listed, and of the folders with files
 }
 
-// visit walks a subfolder. It alternates between the first and the last of its folders, so that it meets both
-// old and new files.
+// visit walks a subfolder. It takes the folders in it alternately from the start and the end of the list, so that
+// it sees both old and new files.
 func (w *surveyWalk) visit(below string) error {
 	files, folders, err := w.list(below)
 	if w.folders++; len(files) > 0 {

@@ -76,8 +76,8 @@ func relist(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment
 	return fragments, nil
 }
 
-// BadInTable returns the handler for the bad records of a table that is read whole. The first one
-// fails the batch, and restarts the job if wider types make it good.
+// BadInTable returns the handler for the bad records of a table that is read whole. The first bad record fails the
+// batch. If wider types would make the record good, the job restarts.
 func BadInTable(t *workpb.Table) func(*processor.BadRecord) error {
 	return func(bad *processor.BadRecord) error {
 		wider := Widenings{Plan: t.GetFiles(), Table: t.GetName()}

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// arrowFile is an Arrow file of rows that are given as JSON.
+// arrowFile returns an Arrow file with rows that are given as JSON.
 func arrowFile(t *testing.T, rows string, fields ...arrow.Field) string {
 	t.Helper()
 	schema := arrow.NewSchema(fields, nil)
@@ -40,7 +40,7 @@ func field(name string, t arrow.DataType) arrow.Field {
 	return arrow.Field{Name: name, Type: t, Nullable: true}
 }
 
-// rowsOfAll are the records of all files, and the columns that they were read in.
+// rowsOfAll returns the records of all files, and the columns that they were read with.
 func rowsOfAll(t *testing.T, src *pb.Source) (rows, columns string) {
 	t.Helper()
 	fragments, s := planned(t, src)
@@ -67,7 +67,7 @@ func rowsOfAll(t *testing.T, src *pb.Source) (rows, columns string) {
 	return strings.ReplaceAll(rows, "\n", ""), columns
 }
 
-// Files of other columns are one table, whatever the form of their values.
+// Files with different columns are read as one table, whatever Arrow types their values have.
 func TestTablesAreUnited(t *testing.T) {
 	dir, number, text := t.TempDir(), arrow.PrimitiveTypes.Int64, arrow.BinaryTypes.String
 	dictionary := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int8, ValueType: text}
@@ -95,7 +95,7 @@ func TestTablesAreUnited(t *testing.T) {
 	}
 }
 
-// What does not fit the first file's type is an error that names its file.
+// A value that doesn't fit the first file's type gives an error that names its file.
 func TestTablesThatDoNotFit(t *testing.T) {
 	dir := t.TempDir()
 	src := files(
@@ -115,7 +115,7 @@ func TestTablesThatDoNotFit(t *testing.T) {
 	}
 }
 
-// Names are DuckDB's, and nulls without a type are values like others.
+// Duplicate and empty column names are replaced as in DuckDB. Nulls without a type are read like any other value.
 func TestOddColumns(t *testing.T) {
 	number := arrow.PrimitiveTypes.Int64
 	path := write(t, filepath.Join(t.TempDir(), "x.arrow"), arrowFile(t, `[{"n":1,"N":2,"":3,"l":[null]}]`,
@@ -126,7 +126,7 @@ func TestOddColumns(t *testing.T) {
 	}
 }
 
-// Of many batches only the headers are read to count them.
+// Counting the rows of an Arrow file reads only the headers of its record batches.
 func TestArrowIsCountedByItsHeaders(t *testing.T) {
 	const batches, rows = 50, 10_000
 	sizes := make([]int, batches)

@@ -7,9 +7,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// recordReader reads a text by counted records, in bounded memory. Unlike reader.Scanner it
-// accepts records of any length, because programs do: a record that is too long comes in
-// pieces, and ends with a line.
+// recordReader reads a given number of records from a text, in bounded memory. Unlike reader.Scanner, it accepts
+// records of any length, because programs accept them too. A record that is too long is returned in pieces, and
+// ends at a line end.
 type recordReader struct {
 	dialect *reader.Dialect
 	in      io.Reader
@@ -23,8 +23,8 @@ func newRecordReader(d *reader.Dialect, in io.Reader) *recordReader {
 	return &recordReader{dialect: d, in: in, buffer: make([]byte, 0, headSize)}
 }
 
-// take returns the next records, at most n, or a piece of one with a count of 0. The text is
-// valid until the next call. The error is io.EOF after the last record.
+// take returns up to n records. For a piece of a long record, the count is 0. The text is valid until the next
+// call. The error is io.EOF after the last record.
 func (r *recordReader) take(n int64) (text []byte, records int64, err error) {
 	for ; ; r.fill() {
 		size, records := r.measure(n)
@@ -43,7 +43,7 @@ func (r *recordReader) take(n int64) (text []byte, records int64, err error) {
 	}
 }
 
-// measure returns the length and the number of some whole records of the text, at most n.
+// measure returns the length and the number of up to n whole records at the start of the buffered text.
 func (r *recordReader) measure(n int64) (size, records int) {
 	d := r.dialect
 	if r.long {
@@ -57,7 +57,7 @@ func (r *recordReader) measure(n int64) (size, records int) {
 	return size, 1
 }
 
-// fill reads at least as much again as the text has.
+// fill reads more text, enough to at least double the buffered text.
 func (r *recordReader) fill() {
 	r.buffer = slices.Grow(append(r.buffer[:0], r.text...), len(r.text))
 	for len(r.buffer) < cap(r.buffer) && r.err == nil {

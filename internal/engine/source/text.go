@@ -51,8 +51,8 @@ func tooLong(f *workpb.Fragment, at, limit int64) error {
 	return format.ScanFailure(&reader.TooLong{Offset: at, Limit: limit}, f.GetPath())
 }
 
-// readHead reads a file's text from its start until the first record begins. It returns all
-// that it has read, in the buffer if that is large enough, and the length of the head in it.
+// readHead reads a file's text from its start until the first record begins. It returns all the text that it has
+// read, and the length of the part before the first record. It uses buffer if that is large enough.
 func (r *Reader) readHead(f *workpb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
 	confirms := f.GetAssumed() && r.assumedHeader != nil
 	for text = buffer[:0]; ; text = slices.Grow(text, len(text)) {
@@ -90,7 +90,7 @@ type textReader struct {
 	file     File
 
 	at     int64 // the next byte to return
-	to     int64 // the split's end, until the last record's end is known; then that
+	to     int64 // the split's end at first, later the end of its last record
 	exact  bool  // to is the last record's end
 	known  int64 // the last record start that is certain
 	quoted bool  // a line end no longer proves a record start
@@ -109,7 +109,7 @@ func (r *Reader) openText(ctx context.Context, s *workpb.Split) (io.ReadCloser, 
 	if err = r.confirmFormat(ctx, f, file); err == nil {
 		err = t.seek(s.GetFrom())
 	}
-	if err = cmp.Or(verify(file, f), err); err != nil { // after seek, so that it covers the head
+	if err = cmp.Or(verify(file, f), err); err != nil { // verify after seek, so that the check covers the head
 		t.Close()
 		return nil, err
 	}
@@ -129,7 +129,7 @@ func (t *textReader) seek(from int64) (err error) {
 	}
 	t.at, err = t.recordAt(from)
 	t.known, t.exact = t.at, t.to == size
-	t.quoted = r.dialect.Format != reader.CSV || r.dialect.Quote == 0 // then Start needs no help
+	t.quoted = r.dialect.Format != reader.CSV || r.dialect.Quote == 0 // passLines is needed only for CSV with quotes
 	return err
 }
 
@@ -147,15 +147,15 @@ func (t *textReader) recordAt(cut int64) (int64, error) {
 	return start, nil
 }
 
-// prove finds the first record start at or after a cut. Between quotes, the proof may read far beyond the batch, so
-// a host leaves that to the origin.
+// prove finds the first record start at or after a cut. With quoted values this may read far beyond the batch, so
+// a host asks the origin to do it.
 func (t *textReader) prove(cut int64) (int64, error) {
 	f, d, roots := t.fragment, t.reader.dialect, t.reader.options.Roots
 	mayReadFar := d.Format == reader.CSV && d.Quote != 0 && cut-t.known > originMargin/2
 	if mayReadFar && atOrigin(f, roots) && t.reader.options.opened == nil {
-		// All records of a section lie behind its skipped bytes.
+		// The origin uses offsets in the whole file, so add the bytes that a section skips.
 		start, err := roots.Origin().FindRecord(t.ctx, originFile(f), d, t.known+skipped(f), cut+skipped(f))
-		if err == nil { // otherwise the proof below explains the fault
+		if err == nil { // after an error, the local search below reports the cause
 			return start - skipped(f), nil
 		}
 	}
@@ -203,8 +203,8 @@ func (t *textReader) Read(p []byte) (n int, err error) {
 	return n, nil
 }
 
-// passLines moves known over the CSV lines before the split's first quote. That spares the
-// split's end a long search for quotes.
+// passLines advances t.known over the CSV lines that precede the split's first quote. This avoids a long search
+// for quotes at the split's end.
 func (t *textReader) passLines(text []byte) {
 	d := t.reader.dialect
 	if i := bytes.IndexByte(text, d.Quote); i >= 0 {

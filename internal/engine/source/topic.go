@@ -33,7 +33,7 @@ func offsetsOf(s *workpb.Split) (from, to int64) {
 	return p.From + s.GetFrom(), min(p.From+s.GetTo(), p.To)
 }
 
-// topicPart is part for a partition.
+// topicPart returns the Part for a split of a Kafka partition.
 func (r *Reader) topicPart(s *workpb.Split) processor.Part {
 	p := processor.Part{Name: s.GetSource().GetName(), Given: s.GetSource().GetName(), Bytes: splitBytes(s), ToRow: -1}
 	p.Offset, _ = offsetsOf(s)
@@ -94,7 +94,8 @@ func (r *Reader) fetch(ctx context.Context, s *workpb.Split, envelope []string) 
 	}
 }
 
-// connect refuses a topic that only the plan names, because the plan comes from another worker.
+// connect returns a client for a partition. It refuses a topic that is in the plan but not in the job's spec,
+// because the plan comes from another worker.
 func (r *Reader) connect(p *workpb.Partition) (*kgo.Client, error) {
 	if !slices.Contains(r.source.GetKafka().GetTopics(), p.Topic) {
 		return nil, processor.Fatal("the plan does not match the job: it reads the topic %s", p.Topic)
@@ -105,7 +106,8 @@ func (r *Reader) connect(p *workpb.Partition) (*kgo.Client, error) {
 	return kafka.Open(r.options.Network, r.source.GetKafka())
 }
 
-// passGap returns nil for a gap that the job skips, and otherwise the failure of a read.
+// passGap handles the error of a read. For a gap in the offsets, it returns nil if the job skips gaps, and
+// otherwise a failure. It returns other errors unchanged.
 func (r *Reader) passGap(err error) error {
 	switch gap, isGap := errors.AsType[*kafka.Gap](err); {
 	case !isGap:
@@ -125,7 +127,7 @@ func (r *Reader) WithNotes(take func(*pb.Note)) *Reader {
 	return &own
 }
 
-// maxGuessedBytes limits the memory that TextOf takes before it knows the need.
+// maxGuessedBytes limits how much memory TextOf preallocates from an estimate.
 const maxGuessedBytes = 4 << 20
 
 // TextOf returns the records of messages, in UTF-8. The decoder may be nil.
@@ -162,7 +164,7 @@ func TextOf(ctx context.Context, src *pb.Source, d *reader.Dialect, decoder *kaf
 	return got, nil
 }
 
-// eachMessage is Each for a partition.
+// eachMessage implements Each for a Kafka partition.
 func (r *Reader) eachMessage(ctx context.Context, s *workpb.Split, most int, f func(Record) error) error {
 	for got, err := range r.fetch(ctx, s, nil) {
 		for block := (reader.Block{Text: got.Text, Messages: got.Messages}); err == nil && len(block.Text) > 0; {
@@ -176,7 +178,7 @@ func (r *Reader) eachMessage(ctx context.Context, s *workpb.Split, most int, f f
 	return nil
 }
 
-// locateMessage is locateText for a partition.
+// locateMessage is like locateText, but for a Kafka partition.
 func (r *Reader) locateMessage(ctx context.Context, s *workpb.Split, offset int64) (from, to int64, err error) {
 	at := offset - s.GetSource().GetPartition().From
 	if at < s.GetFrom() || at >= s.GetTo() {

@@ -24,15 +24,15 @@ type walker struct {
 	withHidden bool
 	brokenLink func(path string) // as in Options
 	files      []string
-	// links has an error for each link that leads out of the data roots. Any user can make such
-	// a link, so it must not fail the jobs of others.
+	// links has an error for each link that leads out of the data roots. Any user can make such a link, so it must
+	// not fail other users' jobs.
 	links []error
 	// skipped has the paths that an entry matches but that are not read: true for hidden files and
 	// folders, and false for pipes, devices and links in a loop.
 	skipped map[string]bool
 }
 
-// trail is the folders above a path. It detects links that lead back.
+// trail is the chain of folders above a path. It is used to detect loops of links.
 type trail struct {
 	info os.FileInfo
 	up   *trail
@@ -83,11 +83,11 @@ func (w *walker) pattern(entry, pattern string) error {
 	return nil
 }
 
-// match adds the files below path that the parts of a pattern match. Without parts, it adds path
-// itself or all files below it. Up is nil until a wildcard has matched.
+// match adds the files below path that the parts of a pattern match. Without parts, it adds path itself or all
+// files below it. The trail up is nil until a wildcard has matched.
 func (w *walker) match(path string, parts []string, up *trail) error {
 	matched, literal := up != nil, false
-	for len(parts) > 0 && !hasMeta(parts[0]) { // without a look at these folders, which may lie above the data roots
+	for len(parts) > 0 && !hasMeta(parts[0]) { // don't access these folders, which may lie above the data roots
 		path, parts, up, literal = filepath.Join(path, parts[0]), parts[1:], nil, true
 	}
 	if up == nil {
@@ -113,7 +113,7 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 	return nil
 }
 
-// matchEntries is match for a folder, which is the last one of the trail.
+// matchEntries matches the entries of a folder, which is the last folder of the trail.
 func (w *walker) matchEntries(folder string, parts []string, here *trail) error {
 	entries, err := w.roots.ReadDir(folder)
 	if err != nil {
@@ -124,7 +124,7 @@ func (w *walker) matchEntries(folder string, parts []string, here *trail) error 
 	if len(parts) > 0 {
 		part, rest = parts[0], parts[1:]
 	}
-	if part == "**" && len(rest) > 0 { // it matches no folder, or this one and any below
+	if part == "**" && len(rest) > 0 { // ** matches zero or more folders
 		err, rest = w.match(folder, rest, here.up), parts
 	}
 	for _, e := range entries {
@@ -156,8 +156,8 @@ func byFolder(a, b string) int {
 	return cmp.Or(strings.Compare(x, y), len(a)-len(b))
 }
 
-// braces expands the alternatives of a pattern if any of them has a slash. Doublestar matches the
-// others.
+// braces expands the alternatives of a pattern if any of them has a slash. Package doublestar handles alternatives
+// without a slash.
 func braces(pattern string) []string {
 	if !crossing(pattern) {
 		return []string{pattern}

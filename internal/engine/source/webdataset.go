@@ -35,7 +35,8 @@ const (
 	maxExtensions = 1000
 )
 
-// extensionType returns the type of a column. As for the webdataset package, the part after the last dot decides.
+// extensionType returns the column type for an extension. As in the webdataset package, the part after the last
+// dot decides.
 func extensionType(extension string) string {
 	switch extension[strings.LastIndexByte(extension, '.')+1:] {
 	case "txt", "text", "transcript":
@@ -66,13 +67,14 @@ func (t *tarFile) nextField() (a archived, key, extension string, err error) {
 	}
 }
 
-// sniffShards is Sniff for the format webdataset. It opens only some shards, unless the source unites all by name.
+// sniffShards implements Sniff for the format webdataset. It opens only some shards, unless the source asks to
+// unite the columns of all files by name.
 func sniffShards(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
 	if err := o.Measure(ctx, fragments); err != nil {
 		return nil, err
 	}
 	for _, f := range fragments {
-		f.Whole, f.Section, f.Compression = true, nil, pb.Compression_COMPRESSION_NONE // openTar finds it
+		f.Whole, f.Section, f.Compression = true, nil, pb.Compression_COMPRESSION_NONE // openTar detects the compression
 	}
 	sample := Spread(fragments, sampledShards)
 	if src.GetUnionByName() {
@@ -98,7 +100,7 @@ func tooManyExtensions(shard *workpb.Fragment) error {
 		"rename the members, or read them with --format files '%s/'", shard.GetPath(), maxExtensions, shard.GetName())
 }
 
-// extensionsIn returns the extensions at the start of a shard, or in all of it.
+// extensionsIn returns the extensions of the members at the start of a shard, or of all members if whole is true.
 func (o Options) extensionsIn(ctx context.Context, shard *workpb.Fragment, whole bool) (extensions []string, _ error) {
 	const leastSamples = 8
 	t, err := o.openTar(ctx, shard)
@@ -125,7 +127,7 @@ func (o Options) extensionsIn(ctx context.Context, shard *workpb.Fragment, whole
 	return nil, tooManyExtensions(shard)
 }
 
-// shardRows is Reader.rows for a shard.
+// shardRows implements Reader.rows for a shard.
 func (r *Reader) shardRows(ctx context.Context, in File, shard *workpb.Fragment, yield func(int64, arrow.RecordBatch) bool) error {
 	o := r.options
 	o.opened = borrowed{in}
@@ -168,8 +170,8 @@ type samples struct {
 	maxBytes int64 // of a sample
 
 	seen       map[string]bool // the first keys of the shard
-	key        string          // of the unfinished sample; empty if there is none
-	bytes      int64           // of that sample
+	key        string          // the unfinished sample's key; empty if there is none
+	bytes      int64           // the unfinished sample's size
 	rows       int             // the finished samples in builder
 	batchBytes int64
 	content    []byte

@@ -18,7 +18,7 @@ type Widenings struct {
 	Plan *workpb.Plan
 	// Table is the name of the plan's table; empty for the job's source.
 	Table string
-	// Splits are the input that is being read. They give the files their names.
+	// Splits are the input that is being read. They provide the names of the files.
 	Splits []*workpb.Split
 	// List has one entry for each column that needs a wider type.
 	List []*pb.Widening
@@ -54,7 +54,7 @@ func (w *Widenings) typeFor(m reader.Misfit) string {
 		return ""
 	case m.Wider != "" && strings.Count(m.Wider, "JSON") == strings.Count(c.Type, "JSON"):
 		return m.Wider
-	case !slices.Contains(w.Plan.GetPassedOn(), c.Name): // text would change the query's answer
+	case !slices.Contains(w.Plan.GetPassedOn(), c.Name): // changing the type to text could change the query's answer
 		return ""
 	case w.Plan.GetFormat() == pb.Format_FORMAT_JSON: // numbers must not become strings
 		return cmp.Or(m.Wider, "JSON")

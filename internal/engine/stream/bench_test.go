@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// dripping gives records some at a time, as soon as those before are taken.
+// dripping is a source that delivers a few records at a time, as soon as the previous records are taken.
 type dripping struct {
 	*log
 	epochs, records int
@@ -46,8 +46,8 @@ func (d *dripping) Run(ctx context.Context, _ sources.Text, _ sources.Positions,
 	return nil
 }
 
-// BenchmarkEpoch measures what an epoch of 100 records costs: cpu-ns/op is the whole
-// process's, since the time from one to the next follows from it.
+// BenchmarkEpoch measures the cost of an epoch of 100 records. It reports the whole process's CPU time as
+// cpu-ns/op, because the interval between epochs is derived from their cost.
 func BenchmarkEpoch(b *testing.B) {
 	for name, query := range map[string]string{
 		"rows":    "SELECT ts AS t, key, 1 AS n FROM input WHERE key = '1'",
@@ -64,7 +64,7 @@ func BenchmarkEpoch(b *testing.B) {
 	}
 }
 
-// cpu is how much this process has used.
+// cpu returns the CPU time that this process has used.
 func cpu(b *testing.B) time.Duration {
 	var used syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &used); err != nil {

@@ -23,7 +23,8 @@ import (
 // checkpoint only after that copy is complete. So the bookmark is at most one checkpoint behind, and a later job can
 // catch up from there with the sink's mark.
 
-// A stream's part of a bookmark has two objects: the plan and the checkpoint. It has none before the first checkpoint.
+// A stream stores two objects in its bookmark: the plan and the checkpoint. Neither exists before the first
+// checkpoint.
 const (
 	bookmarkPart                 = "stream"
 	planObject, checkpointObject = 0, 1
@@ -44,9 +45,10 @@ func checkpointIn(s store.Store, d *bookmark.Draft) opener {
 }
 
 // Earlier describes the job that wrote a bookmark's checkpoint. It returns that job's plan, and a function that
-// reports whether a step can load the checkpoint's state. Both are nil if there is no checkpoint. Earlier fails if the
-// output lacks results from before the checkpoint. The output's marker can't show that, because it doesn't change
-// while a job runs.
+// reports whether a step can load the checkpoint's state. Both are nil if there is no checkpoint.
+//
+// Earlier fails if the output lacks results from before the checkpoint. The output's marker can't reveal missing
+// results, because the marker doesn't change while a job runs.
 func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error) {
 	open := checkpointIn(s, d)
 	if open == nil {

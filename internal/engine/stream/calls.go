@@ -54,8 +54,8 @@ func callsUsersCode(step *workpb.Step) bool {
 	return step.GetCommand() != nil || step.GetPython() != nil || step.GetFunction() != nil
 }
 
-// mayProbe reports whether failed calls may be repeated until an outage is over. A probe runs all of the steps, so a
-// single step with `retries: 0` forbids probes.
+// mayProbe reports whether failed calls may be repeated until an outage is over. A probe runs all of the steps, so
+// a single step with `retries: 0` forbids probes.
 func mayProbe(steps []*workpb.Step, spec *pb.JobSpec) bool {
 	runsOnce := func(step *workpb.Step) bool {
 		retries := jobspec.AllLimits(spec).OfStep(step).Retries
@@ -139,8 +139,8 @@ func (c *callingStep) runTimed(ctx context.Context, a *processor.Attempt, in pro
 	return err
 }
 
-// checkFirstRecords fails if all of a job's first records are bad, and no later call has succeeded. A broken function
-// would otherwise set the whole input aside.
+// checkFirstRecords fails if all of a job's first records are bad, and no later call has succeeded. A broken
+// function would otherwise set the whole input aside.
 func (k *keeper) checkFirstRecords(got *answer) error {
 	failed := int64(len(got.bad))
 	laterPassed := got.failed != nil && k.crew.queue.Proven(got.failed.step)

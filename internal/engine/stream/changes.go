@@ -11,9 +11,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In a stream of changes, a group is pending from its change until its result is made. That happens after each
-// epoch. In a dry run, it happens once: when the group's window closes, or when the input ends.
-// Checkpoints record the pending groups, so that a retry loses none.
+// In a stream of changes, a group is pending from the time it changes until its result is computed. Results are
+// computed after each epoch. In a dry run, they are computed only once: when the group's window closes, or when
+// the input ends. Checkpoints record the pending groups, so that a retry loses none.
 
 // finalizePending makes the results of the pending groups.
 func (l *lease) finalizePending() error {
@@ -85,7 +85,7 @@ func (k *kept) touchAll(ctx context.Context) error {
 	return k.db.Exec(ctx, "INSERT INTO touched SELECT "+duckdb.NameList(k.keys())+" FROM kept")
 }
 
-// The joins with `touched` that select the rows of pending groups, and the other rows.
+// These joins with the table `touched` select the rows of pending groups, and the rows of all other groups.
 const (
 	ofPending = "SEMI"
 	ofWritten = "ANTI"

@@ -41,7 +41,7 @@ type progress struct {
 	Missing map[string]int64 `json:",omitempty"`
 	// Known describes the files that have positions.
 	sources.Known
-	// Commits counts the sink's commits, and Bookmark is the ID of the bookmark that the last one belongs to.
+	// Commits counts the sink's commits. Bookmark is the ID of the bookmark that the last commit belongs to.
 	Commits  uint64
 	Bookmark string `json:",omitempty"`
 	// HasState means that the stream has state, which a replay must rebuild between a checkpoint and a later mark.
@@ -63,8 +63,8 @@ type progress struct {
 	Since clock.Micros
 	// Over means that the input has ended, and all results are written.
 	Over bool `json:",omitempty"`
-	// Passed is true once any record has gone through the steps without an error. Failed counts the bad records until
-	// then.
+	// Passed is true once any record has gone through the steps without an error. Failed counts the bad records
+	// until then.
 	Passed bool  `json:",omitempty"`
 	Failed int64 `json:",omitempty"`
 	// SoleWriter means that the replaced job writes no more results.
@@ -108,7 +108,8 @@ type checkpoint struct {
 	rest *bufio.Reader
 }
 
-// readCheckpoint decodes only the progress, and leaves the rest unread. A waiting keeper already has the state.
+// readCheckpoint decodes only the progress, and leaves the rest unread, because a keeper that is reused from the
+// previous lease already has the state.
 func readCheckpoint(from io.Reader) (*checkpoint, error) {
 	c := &checkpoint{head: &progress{}, rest: bufio.NewReader(from)}
 	line, err := c.rest.ReadBytes('\n')
@@ -199,12 +200,14 @@ func (k *keeper) forgetDeleted(now time.Time) {
 const (
 	shortLease = 2 * time.Second
 	muchWork   = time.Second
-	// smallState is the most rows of a cheap checkpoint, and smallTables the most bytes of its tables.
+	// smallState limits the rows of the state in a cheap checkpoint, and smallTables limits the bytes of its
+	// tables.
 	smallState  = 50_000
 	smallTables = 1 << 20
 )
 
-// savesCheaply reports whether the stream has a small state, and a checkpoint makes no file of results.
+// savesCheaply reports whether a checkpoint is cheap: the state is small, and the checkpoint would not write a
+// file of results.
 func (k *keeper) savesCheaply() bool {
 	if k.kept == nil || k.gathers() {
 		return false
@@ -222,8 +225,8 @@ func (l *lease) worthSaving(now time.Time) bool {
 }
 
 // forgetEnds drops the recorded window closes that no replay can need. A replay may still start from the previous
-// checkpoint. If leases are short, it may start from an earlier one, because a job that replaces this one takes time
-// to prepare.
+// checkpoint. If leases are short, it may start from an even earlier checkpoint, because a job that replaces this
+// job takes time to prepare.
 func (k *keeper) forgetEnds(now time.Time) {
 	if now.Sub(k.savedAt) >= k.every {
 		k.ends = endsAfter(k.ends, k.saved)

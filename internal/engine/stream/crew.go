@@ -38,8 +38,8 @@ func (t *task) part(pieces []sources.Piece) queue.Part[*task] {
 	return queue.Part[*task]{Value: &task{slice: &s, bytes: sizeOf(pieces), cut: t.cut}, Bytes: sizeOf(pieces)}
 }
 
-// crew connects a keeper's queue with its executors. It outlives leases, so a checkpoint waits for no
-// slice. Only the keeper's goroutine touches the queue; other goroutines post events.
+// crew connects a keeper's queue with its executors. It outlives leases, so a checkpoint doesn't have to wait for
+// running slices. Only the keeper's goroutine touches the queue; other goroutines post events.
 type crew struct {
 	ctx     context.Context // ends with the keeper
 	stop    context.CancelFunc
@@ -51,7 +51,7 @@ type crew struct {
 	failed    bool                                  // a slice has failed, so later ones are of no use
 	holds     bool                                  // failed records wait for a retry; see callMode
 	dialect   *reader.Dialect                       // of the slices
-	reason    string                                // the error of the record that was held last
+	reason    string                                // the error of the most recently held record
 
 	lock   sync.Mutex
 	events []func()
@@ -86,7 +86,8 @@ func (c *crew) collect() {
 	}
 }
 
-// join adds a remote executor, which gets slices until leave is called. Any goroutine may call both.
+// join adds a remote executor, which gets slices until leave is called. Both join and leave may be called from any
+// goroutine.
 func (c *crew) join(x executor) (leave func()) {
 	var id queue.ExecutorID
 	c.post(func() {
@@ -136,7 +137,7 @@ func (c *crew) answered(by queue.ExecutorID, name queue.Name, got *answer, err e
 	}
 	entry.Value.answer, entry.Value.err = got, err
 	c.failed = c.failed || err != nil
-	if got.failed == nil { // the pauses before retries say nothing about the cost of a call
+	if got.failed == nil { // ignore failed runs, whose time includes the pauses before retries
 		c.learn(entry.Value.bytes, got.took)
 	}
 }

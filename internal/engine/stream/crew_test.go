@@ -109,8 +109,8 @@ func (c *crewedRun) checkOrder(t *testing.T) {
 	}
 }
 
-// Executors are slow or get lost, and keepers and commits fail. Rows keep their order. Windows have each
-// record that is not reported late, and a punctual record never is.
+// Executors are slow or get lost, and keepers and commits fail. Rows must keep their order. Windows must include
+// every record that is not reported as late, and a punctual record must never be reported as late.
 func TestUnreliableExecutors(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range uint64(6) {

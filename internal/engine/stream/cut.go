@@ -29,7 +29,7 @@ func firstSliceBytes(plan *workpb.StreamStep) int64 {
 	return 1
 }
 
-// nextSlice returns how many bytes the next slice may have, and how long a record waits for it to fill.
+// nextSlice returns how many bytes the next slice may have, and how long a record may wait for the slice to fill.
 func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
 	if k.cutsSingly() {
 		return 1, 0
@@ -73,7 +73,8 @@ func (l *lease) feed(now time.Time) time.Time {
 	return time.Time{}
 }
 
-// dispatch tells the queue whether more slices will follow, and calls crew.dispatch. A replay doesn't use it.
+// dispatch tells the queue whether more slices will follow, and calls crew.dispatch. It is not used during a
+// replay.
 func (l *lease) dispatch(now time.Time) (room bool) {
 	_, _, ended, failure := l.buffer.Waiting() // the caller's loop handles the failure
 	due, _ := l.nextCut(now)
@@ -122,7 +123,7 @@ func (k *keeper) learn(bytes int64, took time.Duration) {
 	k.usual.learn(bytes, took)
 }
 
-// usualSlice is the moving average of recent slices.
+// usualSlice is the moving average of the size and duration of recent slices.
 type usualSlice struct{ bytes, seconds float64 }
 
 func (u *usualSlice) learn(bytes int64, took time.Duration) {
@@ -134,8 +135,8 @@ func (u *usualSlice) learn(bytes int64, took time.Duration) {
 	u.seconds += weight * (took.Seconds() - u.seconds)
 }
 
-// expect returns the time from sending a slice to its answer. It errs on the long side, because a
-// straggler costs a second run.
+// expect estimates the time from sending a slice until its answer arrives. It errs on the long side, because a
+// slice that seems to be a straggler is run a second time.
 func (u *usualSlice) expect(bytes int64) time.Duration {
 	const unknown, transport = time.Second, 20 * time.Millisecond
 	if u.bytes == 0 {

@@ -45,8 +45,9 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 
 // firstRows returns the rows whose keys are new, and remembers these keys.
 func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
-	k.kept.seen.Drop(int64(k.Ended)) // later rows of closed windows are late
-	// With ORDER BY, a key is remembered for this long. Without it, the window is a part of the key.
+	k.kept.seen.Drop(int64(k.Ended)) // new rows of closed windows will be dropped as late
+	// With ORDER BY, a key is remembered for the allowed lateness. Without ORDER BY, the window is a part of the
+	// key.
 	distance := k.clock.Late.Microseconds()
 	for _, batch := range batches {
 		keys, starts := k.keyColumns(batch)
@@ -101,7 +102,7 @@ func withRow(runs [][2]int64, row int64) [][2]int64 {
 	return runs
 }
 
-// pickRows returns some half-open ranges of rows as one batch, which the caller releases.
+// pickRows returns the given half-open ranges of rows as one batch, which the caller releases.
 func pickRows(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, error) {
 	if len(runs) == 1 {
 		return batch.NewSlice(runs[0][0], runs[0][1]), nil
@@ -124,8 +125,8 @@ func pickRows(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, erro
 	return array.NewRecordBatch(batch.Schema(), columns, int64(columns[0].Len())), nil
 }
 
-// afterDistinct runs the steps that follow a DISTINCT. It finds a row that breaks them by bisection, and sets
-// it aside.
+// afterDistinct runs the steps that follow a DISTINCT. If a row makes them fail, it finds the row by bisection and
+// sets it aside.
 func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *sink.Results) error {
 	if len(l.distinct) == 0 {
 		for _, batch := range rows {

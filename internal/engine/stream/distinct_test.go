@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Whatever the cut and the faults, each key passes once, also on its way into groups.
+// However the input is cut and whatever fails, each key passes the DISTINCT once, even if groups follow it.
 func TestDistinct(t *testing.T) {
 	longtest.Skip(t)
 	stream.AlwaysLarge(t)

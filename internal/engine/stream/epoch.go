@@ -31,7 +31,7 @@ func (e *execution) consume() error {
 	if err := e.checkFolders(); err != nil {
 		return err
 	}
-	if e.holds && e.plan.GetWindow() != nil { // one piece at a time: timed would reorder them, and the run must stop at the first failed record
+	if e.holds && e.plan.GetWindow() != nil { // one piece at a time: the run must stop at the first failed record, and e.timed would reorder the pieces
 		for i := range e.pieces {
 			if err := e.process(e.pieces[i : i+1]); err != nil {
 				return err
@@ -96,8 +96,8 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 	return nil
 }
 
-// process runs the steps over pieces. It finds a record that breaks them by bisection. It sets that record aside,
-// or ends the slice there if the cause may be an outage.
+// process runs the steps over pieces. If a record makes them fail, it finds the record by bisection. It sets that
+// record aside, or ends the slice there if the cause may be an outage.
 func (e *execution) process(pieces []sources.Piece) error {
 	if e.failed != nil && !e.last {
 		return nil
@@ -152,7 +152,8 @@ func (e *execution) add(part *execution) {
 	}
 }
 
-// breaks reports whether a record may have caused an error. Crashes count too if again is set; see blamesRecords.
+// breaks reports whether a record may have caused an error. If again is true, a crash also counts as such an
+// error; see blamesRecords.
 func breaks(err error, again bool) (*processor.Failure, bool) {
 	failure, is := errors.AsType[*processor.Failure](err)
 	if !is {
@@ -167,7 +168,7 @@ func breaks(err error, again bool) (*processor.Failure, bool) {
 	return failure, false
 }
 
-// halves cuts pieces in two, near the middle. The second half is empty if they are one record.
+// halves cuts pieces in two, near the middle. The second half is empty if the pieces hold only one record.
 func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []sources.Piece) {
 	if n := len(pieces); n > 1 {
 		return pieces[:n/2], pieces[n/2:]
@@ -215,11 +216,11 @@ func (e *execution) run(pieces []sources.Piece) (err error) {
 	return err
 }
 
-// timed makes the rows of each fragment and drops the late ones. Each fragment has its own
-// watermark, so the steps run once per fragment, unless one run's rows can be divided exactly.
+// timed computes the rows of each fragment, and drops the late rows. Each fragment has its own watermark, so the
+// steps run once per fragment. A single run is enough if its rows can be assigned to their fragments exactly.
 func (e *execution) timed(pieces []sources.Piece) error {
 	fragments, attempt := byFragment(pieces), *e.a
-	// The last step adds the time. Without another step, no record makes more than one row.
+	// The last step adds the time. If it is the only step, each record makes at most one row.
 	if len(fragments) > 1 && len(e.plan.GetRows()) == 1 {
 		if divided, err := e.timedTogether(fragments); divided || err != nil {
 			return err
@@ -240,8 +241,8 @@ func (e *execution) timed(pieces []sources.Piece) error {
 	return nil
 }
 
-// timedTogether runs the steps once and divides the rows by the fragments' record counts. It
-// returns false and adds no rows if a record made no row.
+// timedTogether runs the steps once, and assigns the rows to the fragments by their record counts. If any record
+// made no row, it adds no rows and returns false.
 func (e *execution) timedTogether(fragments [][]sources.Piece) (divided bool, err error) {
 	counts, total := make([]int64, len(fragments)), int64(0)
 	for i, pieces := range fragments {
@@ -281,7 +282,7 @@ func byFragment(pieces []sources.Piece) (fragments [][]sources.Piece) {
 	return fragments
 }
 
-// split takes the first rows off batches.
+// split divides batches after the given number of rows.
 func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordBatch) {
 	for i, batch := range batches {
 		if n := batch.NumRows(); n > rows {
@@ -318,8 +319,8 @@ func (e *execution) foldersOf(p sources.Piece) string {
 	return source.Folders(e.job.GetSpec().GetSource(), &workpb.Fragment{Name: p.Name})
 }
 
-// checkFolders fails if a new folder's value doesn't fit its column. All records of the folder would be bad, so
-// the stream stops, and an update loses none of them.
+// checkFolders fails if a new folder's value doesn't fit its column. All records of the folder would be bad, so it
+// is better to stop the stream: an update of the job can then process them.
 func (e *execution) checkFolders() error {
 	for _, c := range e.plan.GetFolders() {
 		column := reader.Column{Name: c.GetName(), Type: c.GetType(), Guessed: c.GetGuessed()}
@@ -366,7 +367,7 @@ func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (e
 				e.late++
 				err = errors.Join(err, e.setLate(of, batch.NewSlice(i, i+1), start))
 			}
-			if hops(e.plan) { // its later windows may be open
+			if hops(e.plan) { // a late row's later hopping windows may still be open
 				continue
 			}
 			if i > from {
@@ -387,8 +388,8 @@ func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (e
 	return err
 }
 
-// countTimeless counts the rows whose time is NULL. Their window never closes, so their results are never written. If
-// the query's WHERE drops all of them, it counts none; it runs the partial steps to find that out.
+// countTimeless counts the rows whose time is NULL. Their window never closes, so their results are never written.
+// It counts none if the query's WHERE drops all of them, and runs the partial steps to find that out.
 func (e *execution) countTimeless() error {
 	if e.plan.GetChanges() {
 		return nil
@@ -492,8 +493,8 @@ func (l *lease) closeBefore(start int64, idle bool) error {
 	return l.endEach(start, idle)
 }
 
-// endEach closes the windows that start before a time, and commits each separately. After a series of empty windows,
-// it also commits the last of them, so that the sink can resolve its alerts.
+// endEach closes the windows that start before a time, and commits each separately. After a series of empty
+// windows, it also commits the last empty window, so that the sink can resolve its alerts.
 func (l *lease) endEach(start int64, idle bool) error {
 	for {
 		at, found, err := l.kept.start(l.ctx, "min", start)
@@ -532,8 +533,8 @@ func (l *lease) commitWindow(start int64) error {
 	return l.commit()
 }
 
-// endBefore closes the windows that start before a time, and makes their results. If the input is
-// idle, it closes none after the last one with records.
+// endBefore closes the windows that start before a time, and makes their results. If the input is idle, it stops
+// at the last window that has records.
 func (l *lease) endBefore(start int64, idle bool) error {
 	last, found, err := l.kept.start(l.ctx, "max", start)
 	if err != nil || idle && !found {

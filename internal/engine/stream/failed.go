@@ -16,7 +16,7 @@ import (
 
 // failedRecord is the record of a slice whose calls have all failed.
 type failedRecord struct {
-	after, bytes int64 // the bytes of the slice before the record, and the record's own length
+	after, bytes int64 // the record's offset in the slice and its length, in bytes
 	step         int   // the number of the step that failed; see queue.Steps
 	reason       string
 }
@@ -27,7 +27,7 @@ func (f *failedRecord) fits(s *slice) bool {
 	return f.bytes > 0 && f.bytes <= sizeOf(rest)
 }
 
-// callFailure is the failure of a program or function, which may come from an outage.
+// callFailure is the failure of a program or function. An outage may have caused it.
 type callFailure struct {
 	*processor.Failure
 	step int
@@ -102,7 +102,8 @@ func mayBeOutage(f *processor.Failure) bool {
 	return f.Class == pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE || f.Class == pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL
 }
 
-// retryRun repeats a run that has failed as a whole, as other steps repeat a call. It returns the last error.
+// retryRun retries a run that has failed as a whole, in the same way that other steps retry a single call. It
+// returns the last error.
 func retryRun(ctx context.Context, err error, run func() error) error {
 	first, is := errors.AsType[*callFailure](err)
 	if !is || first.calls == nil {
@@ -145,8 +146,8 @@ func (e *execution) locate(pieces []sources.Piece, at processor.Mark) (after, si
 	return 0, 0
 }
 
-// forgetAfter drops the bad records that lie beyond the first n bytes of pieces. The reader runs ahead of the calls,
-// so it has reported them too early. The next run reports them again.
+// forgetAfter drops the bad records that lie beyond the first n bytes of pieces. The reader runs ahead of the
+// calls, so it has reported these records too early. The next run reports them again.
 func (e *execution) forgetAfter(pieces []sources.Piece, n int64) {
 	_, rest := splitPieces(pieces, n)
 	found := len(e.bad)

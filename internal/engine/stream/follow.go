@@ -12,7 +12,7 @@ import (
 const (
 	// grace is the extra time that a lease gets to finish its first epoch.
 	grace = time.Second
-	// longestHold limits how long answers wait for later ones, to share a commit with them.
+	// longestHold limits how long answers wait for later answers, in order to share a commit.
 	longestHold = 100 * time.Millisecond
 	// haltGrace is how long running slices may take to finish when the job is to stop.
 	haltGrace = time.Second
@@ -80,8 +80,8 @@ func (k *keeper) halted() bool {
 	}
 }
 
-// oldest returns the arrival time of the oldest record that is not applied yet. The argument is that time for the
-// records in the buffer.
+// oldest returns the arrival time of the oldest record that is not applied yet. The argument is the arrival time
+// of the oldest record in the buffer.
 func (k *keeper) oldest(buffered time.Time) time.Time {
 	for s := range k.crew.slices {
 		return s.pieces[0].Came
@@ -162,9 +162,9 @@ func (l *lease) advance() error {
 	return l.nextEpoch()
 }
 
-// epoch is consecutive answers that are applied and committed together.
+// epoch is a series of consecutive answers that are applied and committed together.
 type epoch struct {
-	made      sink.Results // not yet in the state or the results
+	made      sink.Results // output not yet added to the state or the results
 	came, cut time.Time    // when the first slice's records arrived, and when that slice was cut
 
 	records, bytes, late, timeless int64
@@ -179,7 +179,7 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 			return last, nil
 		}
 		t, got := last.Value, last.Value.answer
-		if l.wroteEarly(t.slice) { // an earlier run has written its results, so this run's are dropped
+		if l.wroteEarly(t.slice) { // an earlier run has written the slice's results, so drop this run's
 			got.made.Release()
 			got.bad = nil
 		}
@@ -261,7 +261,7 @@ func (l *lease) nextEpoch() error {
 	} else if err := l.keep(e.made.Records); err != nil {
 		return err
 	}
-	if last != nil && last.Value.err != nil { // no window closes, since the failed slice is not in the queue any more
+	if last != nil && last.Value.err != nil { // don't close windows: the failed slice has left the queue
 		return cmp.Or(l.conclude(e), l.failure(last))
 	}
 	if last != nil {

@@ -18,11 +18,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream without state grows with its schemas. The source stops before the first message that needs other columns.
-// The keeper finishes the earlier messages, writes a checkpoint with the new columns, and ends. The next keeper plans
-// the steps for the checkpoint's columns, and so do its executors. The coordinator keeps the first plan.
+// A stream without state gains columns when its schemas do. The source stops before the first message that needs
+// other columns. The keeper finishes the earlier messages, writes a checkpoint with the new columns, and ends. The
+// next keeper and its executors plan the steps for the checkpoint's columns. The coordinator keeps the first plan.
 
-// grows reports whether the stream takes new columns. The CSV files of a folder need one header.
+// grows reports whether the stream accepts new columns. A stream that writes CSV files doesn't, because all files
+// of a folder need the same header.
 func (k *keeper) grows() bool {
 	return len(k.plan.GetKept()) == 0 && k.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
 }
@@ -73,7 +74,7 @@ func (l *lease) mayGrow(waiting int64) bool {
 	return q.Len() == 0 && waiting == 0 || q.Outage().Records > 0 && q.Ready() == 0
 }
 
-// grow makes this lease the keeper's last, and says what changes.
+// grow makes this lease the keeper's last, and tells the user which columns change.
 func (l *lease) grow(columns []*workpb.Column) {
 	const most = 1000 // bytes
 	var changed []string

@@ -13,11 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
 )
 
-// A stream of changes looks groups up in each epoch, and DuckDB scans the whole table for that. So a large
-// state moves from the table into keyed.Groups. If it outgrows its memory, it moves back, because the table
-// can spill to disk.
+// A stream of changes looks groups up in each epoch, which makes DuckDB scan the whole table. So a large state
+// moves from the table into keyed.Groups. If the state outgrows its memory, it moves back, because the table can
+// spill to disk.
 
-// largeRows is the number of rows from which a state is slow to scan and to write.
+// largeRows is the number of rows at which a state becomes slow to scan and to write.
 var largeRows int64 = 100_000
 
 // looksUp reports whether each epoch looks up the partials of some keys.
@@ -55,8 +55,9 @@ func (k *kept) fits() bool {
 	return k.memory.use(bytes)
 }
 
-// place moves the state to where an epoch is cheaper. A state that is much larger than an epoch's added rows goes into
-// keyed.Groups. It moves back into the table once large epochs have cost more than two such moves.
+// place moves the state to the table or to keyed.Groups, whichever makes epochs cheaper. A state that is much
+// larger than an epoch's added rows goes into keyed.Groups. It moves back into the table once consecutive large
+// epochs have added twice as many rows as the state has.
 func (k *kept) place(ctx context.Context, added int64) error {
 	if k.rows >= largeRows+8*added {
 		k.bulk = 0
@@ -116,7 +117,7 @@ func (k *kept) unindex(ctx context.Context) error {
 	return k.insert(ctx, "kept", k.plan.GetKept(), groups.Written())
 }
 
-// withStarts adds the column that keyed.Groups needs to a query for state rows.
+// withStarts extends a query for state rows by the window start column, which keyed.Groups needs.
 func (k *kept) withStarts(query string) string {
 	return fmt.Sprintf("SELECT *, coalesce(%s, %d) FROM (%s)", k.startColumn(), int64(keyed.Forever), query)
 }
@@ -140,8 +141,8 @@ func (k *kept) over(ctx context.Context, query string, rows processor.Records) p
 	}
 }
 
-// combinesPerRow is how many rows may be combined for each row that is added. Groups of one row are then
-// combined at each change. Groups that stay large, such as the values of count(DISTINCT), are combined seldom.
+// combinesPerRow is how many rows may be combined for each row that is added. With this budget, groups of one row
+// are combined at each change. Groups that stay large, such as the values of count(DISTINCT), are rarely combined.
 const combinesPerRow = 4
 
 // addGroups adds rows to the groups.
@@ -170,7 +171,7 @@ func (k *kept) settleGroups(ctx context.Context, combine string) error {
 	return err
 }
 
-// startOfGroups is kept.start for the groups.
+// startOfGroups is like kept.start, but for a state that is in keyed.Groups.
 func (k *kept) startOfGroups(extreme string, before int64) (start int64, found bool) {
 	switch starts := k.groups.Starts(before); {
 	case len(starts) == 0:

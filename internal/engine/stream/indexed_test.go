@@ -97,7 +97,7 @@ func (s sums) restored(indexed bool) sums {
 	return next
 }
 
-// A state that is indexed, restored and short of memory has the groups of a plain table.
+// A state has the same groups as a plain table, even if it is indexed, restored or short of memory.
 func TestIndexedGroupsEqualTheTable(t *testing.T) {
 	AlwaysLarge(t)
 	keys := [][2]string{

@@ -47,7 +47,7 @@ type keeper struct {
 	began  time.Time          // when the reading began
 	halt   <-chan struct{}    // closed when the job is to stop
 	stop   context.CancelFunc // ends the reading
-	done   chan struct{}      // closed when that has ended
+	done   chan struct{}      // closed when the reading has ended
 
 	merge   []chain.Link
 	kept    *kept // the state; nil if the stream has none
@@ -62,7 +62,7 @@ type keeper struct {
 	statusAt time.Time     // when the status was last set
 	came     int64         // the records applied since statusAt
 	rate     float64       // records per second
-	age      time.Duration // of the oldest record of the last epoch
+	age      time.Duration // the age of the last epoch's oldest record
 	waiting  sink.Results  // results that wait for the next checkpoint, if the sink gathers them
 
 	recent     recent
@@ -71,7 +71,7 @@ type keeper struct {
 	stateNoted bool // see noteLostState
 
 	distinct  []chain.Link // the steps after a DISTINCT
-	postponed *postponed   // counts that the previous lease left to this one; may be nil
+	postponed *postponed   // counts that the previous lease left unreported; may be nil
 
 	draft *workpb.BookmarkDraft // nil without a bookmark
 	store store.Store
@@ -186,11 +186,11 @@ type lease struct {
 	dropped int64         // late records
 	aside   atomic.Int64  // records that were set aside
 	results sink.Results  // not yet committed
-	saving  bool          // its checkpoint is being written
+	saving  bool          // the lease's checkpoint is being written
 	stopAt  time.Time     // when a halted job stops waiting for its slices; see stops
 }
 
-// newLease returns a lease that counts its losses.
+// newLease returns a lease whose attempt also counts the records that are lost.
 func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
 	l := &lease{keeper: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
 	l.applied = l.started
@@ -234,7 +234,7 @@ func (l *lease) saveLetterSoon(toldAtOnce bool, now time.Time) {
 		if !toldAtOnce { // a repeated error is not worth an extra file
 			return
 		}
-	case hasLimit && l.kept == nil: // the next bad record may fail the lease, and no replay would find this one again
+	case hasLimit && l.kept == nil: // the next bad record may fail the lease, and no replay would find the current record again
 		end = now
 	}
 	if end.Before(l.until) {
@@ -242,7 +242,7 @@ func (l *lease) saveLetterSoon(toldAtOnce bool, now time.Time) {
 	}
 }
 
-// run works from one checkpoint until the next is due, and writes that.
+// run processes records from one checkpoint until the next checkpoint is due, and then writes the new checkpoint.
 func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	defer l.results.Release()
 	defer func() { l.tell(time.Now()) }()
@@ -284,8 +284,8 @@ func (l *lease) process() (ended bool, err error) {
 	return l.follow()
 }
 
-// savesFirst reports whether new records must wait for a checkpoint. That is so after a change of the tables, and in
-// the first lease of a job with a bookmark, which must record the job's start and types.
+// savesFirst reports whether new records must wait for a checkpoint. They must after the tables have changed. They
+// also must in the first lease of a job with a bookmark, which has to record the job's start and types.
 func (l *lease) savesFirst() bool { return l.tables.unsaved || l.draft != nil && l.a.Position == 0 }
 
 // gathers reports whether results wait for the next checkpoint, because each commit makes a file.
@@ -310,7 +310,7 @@ func (l *lease) reportLost() (err error) {
 	return err
 }
 
-// pass notes that pieces are processed.
+// pass records that pieces are processed, by advancing the positions.
 func (k *keeper) pass(pieces []sources.Piece) {
 	for _, p := range pieces {
 		k.Positions[p.Fragment], k.moved[p.Fragment] = p.To, p.To
@@ -320,7 +320,7 @@ func (k *keeper) pass(pieces []sources.Piece) {
 
 // tick tells the watermark's clock which fragments are quiet, and when the source last answered.
 func (k *keeper) tick() {
-	heard := k.buffer.Heard() // first, so that the fragments are at least as new
+	heard := k.buffer.Heard() // read this first, so that the result of quiet is at least as new
 	k.clock.Update(k.quiet(), heard)
 }
 

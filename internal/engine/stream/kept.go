@@ -38,7 +38,7 @@ type kept struct {
 
 // newKept opens a DuckDB instance for the table.
 func newKept(ctx context.Context, plan *workpb.StreamStep, o duckdb.Options) (*kept, error) {
-	if o.TempDir != "" { // SQL may use every file in the spill folder, which DuckDB creates and removes
+	if o.TempDir != "" { // use a private spill folder, because SQL may access every file in it
 		o.TempDir = filepath.Join(o.TempDir, "stream-"+rand.Text())
 	}
 	db, err := duckdb.Open(o)
@@ -94,7 +94,7 @@ func (k *kept) addRows(ctx context.Context, batches []arrow.RecordBatch, pending
 	return k.insert(ctx, "kept", k.plan.GetKept(), records(batches))
 }
 
-// insert appends some columns of rows to a table, and casts them.
+// insert appends the given columns of rows to a table, cast to the columns' types.
 func (k *kept) insert(ctx context.Context, table string, columns []*workpb.Column, rows processor.Records) error {
 	return k.attached(ctx, rows, func() error {
 		return k.db.Exec(ctx, fmt.Sprintf("INSERT INTO %s SELECT %s FROM %s()", table, duckdb.NameList(columns), duckdb.StreamFunction))
@@ -128,7 +128,7 @@ func records(batches []arrow.RecordBatch) processor.Records {
 	}
 }
 
-// settle combines the rows of each group, once half of all rows are new.
+// settle combines the rows of each group, once at least half of all rows were added since the last time.
 func (k *kept) settle(ctx context.Context) error {
 	const few = 10_000
 	combine := k.plan.GetCombine().GetSql().GetQuery()
@@ -158,7 +158,7 @@ func (k *kept) replace(ctx context.Context, query string) error {
 	return err
 }
 
-// number returns the answer of a query for one integer; found is false if that is NULL.
+// number runs a query that returns one integer. If the result is NULL, found is false.
 func (k *kept) number(ctx context.Context, query string, args ...string) (n int64, found bool, err error) {
 	rows, err := k.db.Rows(ctx, query, args...)
 	if err != nil || rows[0][0] == "" {
@@ -168,7 +168,7 @@ func (k *kept) number(ctx context.Context, query string, args ...string) (n int6
 	return n, true, err
 }
 
-// startColumn returns the expression for the start of a row's window. Running totals have none, even if a
+// startColumn returns the SQL expression for the start of a row's window. Running totals have no window, even if a
 // DISTINCT before them has windows.
 func (k *kept) startColumn() string {
 	return cmp.Or(k.plan.GetWindow().GetStart(), "CAST(NULL AS BIGINT)")
@@ -218,8 +218,8 @@ func (k *kept) all(ctx context.Context) processor.Records {
 	return k.query(ctx, "FROM kept")
 }
 
-// query streams an answer, so that spilled rows are never all in memory. The first batch is
-// empty and carries the schema.
+// query streams the result of a query, so that spilled rows are never all in memory. The first batch is empty and
+// carries the schema.
 func (k *kept) query(ctx context.Context, query string) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		result, err := k.db.Query(ctx, query)

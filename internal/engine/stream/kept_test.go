@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The table's last row fails. Rows are in the checkpoint only if they were written before
-// the whole table was in memory.
+// Reading the table's last row fails. So the checkpoint gets rows only if they are written while the table is
+// still being read.
 func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
 	table, err := newKept(t.Context(), &workpb.StreamStep{Kept: []*workpb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Settings: duckdb.Settings{Threads: 1, MemoryBytes: 64 << 20}})
 	if err != nil {

@@ -111,8 +111,9 @@ func (c *laterCalls) finishAll(to *sink.Results) error {
 	}
 }
 
-// noteUnsaved warns a user who stops the stream during a wait. The state already includes the waiting rows, so no
-// checkpoint is possible. The next run starts from the last one, and repeats results unless the sink has its mark.
+// noteUnsaved warns a user who stops the stream while rows wait for a call. The state already includes the waiting
+// rows, so no checkpoint is possible. The next run starts from the previous checkpoint, and repeats results unless
+// the sink stores marks.
 func (c *laterCalls) noteUnsaved(waitsSince time.Time) {
 	if _, keepsMarks := c.sink.(sink.Marked); c.draft != nil && !keepsMarks {
 		c.show(note.StreamUnsaved.New())

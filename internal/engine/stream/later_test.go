@@ -21,7 +21,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// While a step after groups waits, the stream tells the losses of its epoch, and what Ctrl-C costs.
+// While a step after groups waits, the stream reports the losses of its epoch, and warns what Ctrl-C would cost.
 func TestAStepAfterGroupsTellsWhileItWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		steps, halt := []*workpb.Step{pythonStep(false)}, make(chan struct{})

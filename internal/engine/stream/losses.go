@@ -20,8 +20,8 @@ import (
 const (
 	// sumEvery is the minimum time between two summaries of one kind of loss.
 	sumEvery = time.Minute
-	// maxCauses limits the causes of one kind of loss that are reported at once. Further causes appear only in
-	// summaries.
+	// maxCauses limits how many distinct causes of one kind of loss are reported immediately. Further causes
+	// appear only in summaries.
 	maxCauses = 20
 )
 
@@ -92,7 +92,7 @@ func (s *losses) setAside(bad *processor.BadRecord, now time.Time) (atOnce bool)
 	report := format.ReportOf(bad)
 	reason, _, _ := strings.Cut(report.GetReason(), "\n")
 	cause := protocol.Fingerprint(&pb.Failure{Message: reason})
-	if _, advice, found := strings.Cut(reason, "--types "); found { // the fingerprint lacks the column
+	if _, advice, found := strings.Cut(reason, "--types "); found { // the fingerprint omits the column, so use the advice as the cause
 		cause = advice
 	}
 	text := format.Where(report.GetFile(), report.GetOffset()) + ": " + reason
@@ -129,8 +129,8 @@ func (s *losses) missInput(message string, now time.Time) {
 	}
 }
 
-// ignoreField counts a reader's note about an unknown field. If the field is reported at once, it returns the note,
-// with a suggested type that also holds the column's other unknown fields. Otherwise it returns nil.
+// ignoreField counts a reader's note about an unknown field. If the field must be reported at once, it returns the
+// note, and otherwise nil. The note suggests a type that also holds the column's other unknown fields.
 func (s *losses) ignoreField(n *pb.Note, now time.Time) (told *pb.Note) {
 	s.lock.Lock()
 	defer s.lock.Unlock()

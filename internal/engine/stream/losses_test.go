@@ -11,7 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// A loss each second for 100 s is told at once, and summed up twice. A new cause doesn't wait for a sum.
+// One loss per second for 100 s is reported at once, and then summarized twice. A loss with a new cause doesn't
+// wait for a summary.
 func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
 	var s losses
 	var got []string

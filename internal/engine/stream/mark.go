@@ -30,7 +30,7 @@ type mark struct {
 	progress
 	// By is the job that wrote the results.
 	By string
-	// Ends lists all ends after the epoch After.
+	// Ends lists all window closes after the epoch whose number is in After.
 	Ends  []end
 	After uint64
 	// Pending means that the results lack the last change of some groups.
@@ -45,8 +45,8 @@ func (k *keeper) marked() ([]byte, error) {
 	return k.marks.encode(m)
 }
 
-// addChecksum wraps a mark's head in JSON with the CRC-32 of the base and the head. BaseSum is the CRC-32 of
-// the base, and 0 if there is none.
+// addChecksum wraps a mark's head in JSON, together with the CRC-32 of the base and the head. The argument baseSum
+// is the CRC-32 of the base, or 0 if there is no base.
 func addChecksum(head []byte, baseSum uint32) []byte {
 	return fmt.Appendf(nil, `{"Sum":%d,"Head":%s}`, crc32.Update(baseSum, crc32.IEEETable, head), head)
 }
@@ -75,7 +75,8 @@ type markEncoder struct {
 	written   int                          // bytes of all heads since the base
 }
 
-// encode returns the bytes of a mark. It starts a new base once the heads written since the last base exceed its size.
+// encode returns the bytes of a mark. It starts a new base once the heads written since the last base add up to
+// more than the base's size.
 func (e *markEncoder) encode(m mark) ([]byte, error) {
 	if e.written < len(e.base) {
 		if head, err := e.head(m); err != nil || len(head) <= sink.MaxHeadBytes {
@@ -100,7 +101,7 @@ func (e *markEncoder) head(m mark) ([]byte, error) {
 	return head, err
 }
 
-// decodeMark reverses encode. The result may have files that were forgotten since its base.
+// decodeMark reverses encode. The result may still list files that were forgotten after the base was written.
 func decodeMark(data []byte) (*mark, error) {
 	head, rest, err := verifyChecksum(data)
 	if err != nil {

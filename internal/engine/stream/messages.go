@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// envelopeColumns returns the names of the columns of format.EnvelopeColumns that the first step reads.
+// envelopeColumns returns the names of the format.EnvelopeColumns that the first step reads.
 func envelopeColumns(plan *workpb.StreamStep) []string {
 	if steps := slices.Concat(plan.GetRows(), plan.GetPartial()); len(steps) > 0 {
 		return format.EnvelopeOf(steps[0].GetSql().GetColumns())

@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A record comes each second. The clock runs, except where it can change the state.
+// A record comes each second. now() advances, except in steps whose result goes into the state.
 func TestProcessingTime(t *testing.T) {
 	longtest.Skip(t)
 	const stamp, group = "SELECT key, second(now()) AS n FROM input", "SELECT key, max(n) AS n FROM input GROUP BY key"

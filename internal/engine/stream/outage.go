@@ -14,9 +14,9 @@ import (
 const (
 	// tellAfter is how long records wait before the stream reports the wait. Most bad records are set aside sooner.
 	tellAfter = 2 * time.Second
-	// longestWait limits the wait for an outage's end when no later record is available as a probe.
+	// longestWait limits the wait for an outage to end when no later record is available as a probe.
 	longestWait = 10 * time.Minute
-	// unprovenWait is the shorter limit for a step that has never succeeded when the input ends. Such a step is
+	// unprovenWait replaces longestWait if the input has ended and the step has never succeeded. Such a step is
 	// probably broken.
 	unprovenWait = time.Minute
 )
@@ -25,7 +25,7 @@ const (
 func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 	t, failed := e.Value, *got.failed
 	got.failed = nil
-	if e.Try == queue.Last { // the slice is one record, and is held again because another has recovered meanwhile
+	if e.Try == queue.Last { // the slice is a single record, held again because another record has recovered meanwhile
 		failed.after, failed.bytes = 0, t.bytes
 	}
 	before, rest := splitPieces(t.slice.pieces, failed.after)
@@ -69,8 +69,9 @@ func (l *lease) endHopelessWait(inputEnded bool, now time.Time) {
 	}
 }
 
-// blocksInVain reports whether held records are probably bad, in a replay or in a step after groups. Neither case has
-// later records to probe with. Both use a new queue, so Proven means that the step has just succeeded.
+// blocksInVain reports whether held records are probably bad, so that waiting is pointless. It applies to a replay
+// and to a step after groups, which have no later records to probe with. Both use a new queue, so Proven means
+// that the step has just succeeded.
 func blocksInVain(o queue.Outage, now time.Time) bool {
 	return o.InARow < queue.Several && (o.Proven || now.Sub(o.Since) >= longestWait)
 }

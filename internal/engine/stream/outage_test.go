@@ -40,7 +40,7 @@ type night struct {
 	down     [][2]time.Duration
 	poison   []int
 	callTime time.Duration // the default is 20 ms
-	length   time.Duration // until Ctrl-C
+	length   time.Duration // the time until Ctrl-C
 	// kind is function, threads, program (which reads batches), filtered (a function behind a step that drops nine
 	// in ten records) or connected (a function that needs the service to start).
 	kind string
@@ -55,7 +55,7 @@ type night struct {
 	asideAt   map[int]time.Duration
 	told      []*pb.Note
 	log, said string
-	wanted    uint32 // the most slots
+	wanted    uint32 // the highest number of slots wanted
 	saved     []int  // how many records were set aside at each checkpoint
 }
 
@@ -301,7 +301,7 @@ func TestRandomOutages(t *testing.T) {
 
 func TestProbesGoOnWhenTheQueueIsFull(t *testing.T) {
 	longtest.Skip(t)
-	const records = queue.MaxEntries + 100 // no call has shown how many fit into a slice, so each has its own
+	const records = queue.MaxEntries + 100 // no call has been measured yet, so each record gets its own slice
 	n := &night{records: records, arrives: every(0), callTime: time.Microsecond, down: [][2]time.Duration{{0, 30 * time.Second}}, poison: []int{7}, length: time.Minute}
 	n.mustLoseNothing(t)
 }
@@ -314,7 +314,8 @@ func TestAStreamWithoutRetriesNeverProbes(t *testing.T) {
 	}
 }
 
-// The second bad record would fail the job. A retry starts at the sink's mark, which is past the first by then.
+// The second bad record would fail the job. A retry would start at the sink's mark, which is already past the
+// first bad record.
 func TestADeadLetterIsSavedBeforeTheNextCanExceedTheLimit(t *testing.T) {
 	n := &night{records: 10, arrives: every(time.Second / 2), poison: []int{3, 5}, length: time.Minute}
 	n.spec = &pb.JobSpec{Retries: new(uint32(0)), Limits: &pb.Limits{MaxBad: &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Records{Records: 1}}}}

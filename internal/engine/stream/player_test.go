@@ -33,7 +33,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// record is one of a fragment: when it was, and to whom it belongs.
+// record is a record of a fragment, with its time and its key.
 type record struct {
 	at  int // in seconds
 	key string
@@ -43,10 +43,10 @@ func (r record) line() string {
 	return fmt.Sprintf(`{"ts":"%s","pad":"x","key":"%s"}`+"\n", time.Unix(int64(r.at), 0).UTC().Format("2006-01-02 15:04:05"), r.key)
 }
 
-// log is a topic: it can be read again from any position, in pieces that differ each time.
+// log is a source that acts like a topic: it can be read again from any position, in pieces that differ each time.
 type log struct {
 	fragments map[string][]record
-	sample    []byte // in place of the first records
+	sample    []byte // replaces the first records as the sample
 	seed      uint64
 	runs      atomic.Uint64
 }
@@ -92,7 +92,7 @@ func (l *log) Run(ctx context.Context, _ sources.Text, from sources.Positions, t
 	return nil
 }
 
-// table is a sink that fails at times, before it has committed or behind that.
+// table is a sink that fails at random, either before or after it has committed.
 type table struct {
 	lock   sync.Mutex
 	rows   []row
@@ -167,8 +167,7 @@ type bytesOf struct {
 
 func (b *bytesOf) Write(p []byte) (int, error) { return b.Buffer.Write(p) }
 
-// player runs a query over a log, from checkpoint to checkpoint, of which some are lost with
-// their worker.
+// player runs a query over a log, from checkpoint to checkpoint. Some checkpoints are lost with their worker.
 type player struct {
 	t          testing.TB
 	random     *rand.Rand
@@ -177,7 +176,7 @@ type player struct {
 	again      func() processor.Step
 	checkpoint []byte
 	late       int64
-	leases     int64 // that were done
+	leases     int64 // the number of finished leases
 	ended      bool
 	notes      []*pb.Note
 }
@@ -205,7 +204,7 @@ func newPlayer(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 	return p
 }
 
-// following plans a query over JSON that never ends, and returns what makes its step.
+// following plans a query over an endless JSON input, and returns a function that makes the stream's step.
 func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
 	engine := sql.NewEngine(sql.Options{Idle: stream.Instances})
 	t.Cleanup(func() { engine.Close() })
@@ -246,7 +245,7 @@ func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 	return func() processor.Step { return stream.New(plan.GetStages()[0].GetSteps()[0].GetStream(), job, deps) }
 }
 
-// lease goes on to the next checkpoint.
+// lease runs the stream to the next checkpoint.
 func (p *player) lease() {
 	var counted, aside int64
 	ended := false
@@ -271,15 +270,15 @@ func (p *player) lease() {
 	}
 }
 
-// leave ends what waits for a lease.
+// leave closes the step, and with it the keeper that waits for its next lease.
 func (p *player) leave() {
 	if err := p.step.Close(); err != nil {
 		p.t.Fatal(err)
 	}
 }
 
-// random makes a log of some fragments whose times go up, each at its own pace, and fall
-// back by less than so many seconds.
+// random makes a log with a few fragments. The times in each fragment increase at their own pace, and are out of
+// order by at most jitter seconds.
 func random(r *rand.Rand, jitter int) *log {
 	l := &log{fragments: map[string][]record{}, seed: r.Uint64()}
 	for f := range 1 + r.IntN(4) {
@@ -305,7 +304,8 @@ func (l *log) counts() map[row]int {
 	return all
 }
 
-// missingIn returns how many records the counts of windows lack. No window may come twice.
+// missingIn returns how many records are missing from the windows' counts. It fails the test if a window occurs
+// twice.
 func (l *log) missingIn(t *testing.T, rows []row) int64 {
 	want, missing := l.counts(), 0
 	for _, got := range rows {

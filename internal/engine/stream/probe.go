@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// makeRows runs the steps over the pieces of one fragment. If the plan has a time probe, it also runs that, so that
-// records which the steps drop still move the watermark.
+// makeRows runs the steps over the pieces of one fragment. If the plan has a time probe, it also runs the probe,
+// so that even records that the steps drop move the watermark.
 func (e *execution) makeRows(a *processor.Attempt, pieces []sources.Piece, to *sink.Results) error {
 	in := e.input(pieces)
 	if len(e.probe) == 0 {
@@ -65,7 +65,8 @@ func (e *execution) inputOf(made *sink.Results, text pb.Format, name string) pro
 	return in
 }
 
-// silent returns an attempt for a second run over records. The first run counts them, and reports the bad ones.
+// silent returns an attempt that reports nothing, for a second run over records. The first run has already counted
+// them and reported the bad records.
 func (e *execution) silent() *processor.Attempt {
 	silent := *e.a
 	silent.Read, silent.Note = func(int64, int64) {}, func(*pb.Note) {}
@@ -102,8 +103,8 @@ func (e *execution) see(fragment string, column arrow.Array) {
 	e.high[fragment] = high
 }
 
-// runUntilTime runs the steps up to the one that gives the records their time. If a program or function among them
-// drops all records, the watermark can't move, and a note says so.
+// runUntilTime runs the steps up to the step that gives the records their time. If a program or function among
+// these steps drops all records, the watermark can't move, and the user gets a note.
 func (e *execution) runUntilTime(a *processor.Attempt, steps []chain.Link, in processor.Input, to *sink.Results) error {
 	if err := chain.Run(e.ctx, a, steps, in, to); err != nil || e.stoppedAtACall() {
 		return err

@@ -54,7 +54,7 @@ func receive(conn *peer.Conn, m message) error {
 // hello introduces an executor.
 type hello struct {
 	plan   string            // the digest of its steps
-	tables map[string]string // the identities of the snapshots that it has, by tableKey
+	tables map[string]string // the identities of its table snapshots, by tableKey
 }
 
 func (h *hello) fields(c *peer.Codec) {
@@ -62,8 +62,8 @@ func (h *hello) fields(c *peer.Codec) {
 	peer.Map(c, &h.tables, peer.Bytes)
 }
 
-// request is a slice as it is sent to an executor, with only the table snapshots that the executor lacks. It doesn't
-// name the keeper, because a connection has only one.
+// request is a slice as it is sent to an executor, with only the table snapshots that the executor lacks. It
+// doesn't name the keeper, because each connection belongs to one keeper.
 type request slice
 
 func (r *request) fields(c *peer.Codec) {
@@ -100,7 +100,8 @@ func pieceFields(c *peer.Codec, p *sources.Piece) {
 	})
 }
 
-// identity returns a digest of the content. Version can't serve for that, because it also changes when a read fails.
+// identity returns a digest of the snapshot's content. Version can't identify the content, because it also changes
+// when a read fails.
 func (s *snapshot) identity() string {
 	s.hashing.Do(func() {
 		s.hash = fmt.Sprintf("%x/%s/%t", sha256.Sum256(s.content), digest(&workpb.Table{Columns: s.Columns}), s.TooLarge)
@@ -197,8 +198,8 @@ func protoField(c *peer.Codec, m proto.Message) {
 	c.Check(err)
 }
 
-// batchField encodes or decodes one batch as an Arrow stream of its own, because a function's batches may differ in
-// their columns.
+// batchField encodes or decodes one batch as a separate Arrow stream, because a function's batches may have
+// different columns.
 func batchField(c *peer.Codec, batch *arrow.RecordBatch) {
 	var stream bytes.Buffer
 	if !c.Reads {

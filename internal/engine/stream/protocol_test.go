@@ -20,7 +20,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// sampleMessages names no fields of a request or an answer, so that a new field breaks this test.
+// sampleMessages returns a request and a reply. It uses unkeyed struct literals, so that a new field breaks this
+// test.
 func sampleMessages(t testing.TB) (*request, *reply) {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "a", Type: arrow.BinaryTypes.String, Nullable: true}}, nil)
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"a":"x"},{"a":null},{"a":"z"}]`))

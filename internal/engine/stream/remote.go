@@ -28,8 +28,8 @@ func (k *keeper) admit(accept func(context.Context) (io.ReadWriteCloser, error))
 	})
 }
 
-// employ serves one executor's connection. It waits until the executor has started its programs, and then gives it
-// slices until it leaves or is lost.
+// employ serves one executor's connection. It waits until the executor has started its programs, and then sends
+// slices until the executor leaves or is lost.
 func (k *keeper) employ(conn *peer.Conn) {
 	defer conn.Close(nil)
 	x, err := greet(conn, k.planned)
@@ -84,7 +84,7 @@ func (x *remoteExecutor) execute(_ context.Context, s *slice) (*answer, error) {
 		return nil, errLost
 	}
 	x.request(s)
-	switch r := <-replied; { // the connection ends with the keeper
+	switch r := <-replied; { // no need to watch ctx: the connection ends with the keeper
 	case r == nil:
 		return nil, errLost
 	case r.failed != nil && !s.last && !r.failed.fits(s):

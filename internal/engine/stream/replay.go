@@ -151,8 +151,8 @@ func (k *keeper) skipGone(missing sources.Positions) error {
 	return nil
 }
 
-// skips reports whether a replay may leave out a fragment that is gone, such as a log that was compressed.
-// A job that replaces another, or builds another state, always may.
+// skips reports whether a replay may leave out a fragment that is gone, such as a log that was compressed. This is
+// always allowed in a job that replaces another job or builds a different state.
 func (k *keeper) skips(fragment string) bool {
 	rests, known := k.buffer.Fragments()[fragment]
 	maySkip := k.rebuilds() || k.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP

@@ -51,7 +51,7 @@ func (r *recent) addClose(start clock.Micros, rows int64) {
 	r.windows = r.windows[max(len(r.windows)-reportedWindows, 0):]
 }
 
-// tell shows the notes about losses that are due, and reports whether there are any. A dry run leaves them to its
+// tell shows the loss notes that are due, and reports whether there were any. A dry run shows them only in its
 // summary.
 func (l *lease) tell(now time.Time) bool {
 	notes := l.losses.take(now)
@@ -122,7 +122,7 @@ func (k *keeper) nameOf(fragment string) string {
 	return protocol.Clip(k.buffer.Name(fragment), protocol.MaxProgressBytes)
 }
 
-// timestampOf returns nil for clock.Never.
+// timestampOf converts a time to a Protobuf timestamp. It returns nil for clock.Never.
 func timestampOf(at clock.Micros) *timestamppb.Timestamp {
 	if at == clock.Never {
 		return nil

@@ -24,7 +24,8 @@ func keptTypes(plan *workpb.StreamStep) (types []string) {
 	return types
 }
 
-// fits reports whether a plan can continue with a checkpoint's state. Spec is the digest of the plan's job.
+// fits reports whether a plan can continue with a checkpoint's state. The argument spec is the digest of the
+// plan's job.
 func (p *progress) fits(plan *workpb.StreamStep, spec string) bool {
 	return (p.Plan == stateDigest(plan) || p.Spec == spec) && slices.EqualFunc(p.Types, keptTypes(plan), widens)
 }

@@ -101,7 +101,7 @@ func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 			}
 			return finish()
 		})
-		l.crew.post(func() {}) // ends the wait
+		l.crew.post(func() {}) // wakes the keeper from its wait
 	}()
 	defer func() { err = cmp.Or(err, <-written) }()
 	l.saving = true
@@ -137,7 +137,8 @@ type postponed struct {
 func (l *lease) postponeReports() {
 	p := &postponed{answer: answer{counters: map[string]int64{}}}
 	l.postponed, l.a = p, new(*l.a)
-	l.a.Read = func(records, bytes int64) { p.records, p.bytes = p.records+records, p.bytes+bytes } // no step calls it
+	// Read needs no lock, because no step calls it.
+	l.a.Read = func(records, bytes int64) { p.records, p.bytes = p.records+records, p.bytes+bytes }
 	l.a.Count = func(name string, delta int64) {
 		p.lock.Lock()
 		defer p.lock.Unlock()

@@ -30,8 +30,8 @@ func (s *slowStore) Write(p []byte) (int, error) {
 	return s.bytesOf.Write(p)
 }
 
-// A record comes each second. Records that come during a checkpoint are written at once, and counted once,
-// whether the same keeper continues or a new one.
+// A record comes each second. Records that arrive during a checkpoint are written at once and counted once,
+// whether the same keeper continues or a new keeper takes over.
 func TestResultsGoOnDuringACheckpoint(t *testing.T) {
 	longtest.Skip(t)
 	stream.AlwaysLarge(t)

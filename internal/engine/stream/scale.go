@@ -43,7 +43,7 @@ func (k *keeper) behind(waiting int64, oldest, now time.Time) bool {
 	return waiting > full || !k.crew.queue.Room(now)
 }
 
-// rescale takes a sample if one is due, and reports whether the slots wanted have changed.
+// rescale takes a sample if one is due, and reports whether the wanted number of slots has changed.
 func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	c := &k.scaler
 	if c.work.Elapsed = now.Sub(cmp.Or(c.sampled, k.began)); c.work.Elapsed < sampleEvery {
@@ -53,7 +53,7 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	atOnce := max(k.crew.queue.Lanes/slots, 1) // slices on each slot
 	c.Most = k.mostSlots()
 	c.work.Steps /= time.Duration(atOnce)
-	if !spreads(k.plan) { // plain SQL is the keeper's work
+	if !spreads(k.plan) { // plain SQL runs on the keeper's slot
 		c.work.Keeper, c.work.Steps = c.work.Keeper+c.work.Steps, 0
 	}
 	arrived, backlog := k.buffer.Flow()

@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// stamps is a source whose records are their own times.
+// stamps is a source whose records contain their own creation time.
 type stamps struct {
 	sources.Source
 	before, after int // records a second
@@ -104,7 +104,7 @@ func (x otherSlot) execute(ctx context.Context, s *slice) (*answer, error) {
 	return x.executor.execute(ctx, s)
 }
 
-// scaled runs a keeper for 20 s in a cluster of 16 slots, which each take 200 ms to come. It returns the
+// scaled runs a keeper for 20 s in a cluster of 16 slots. Each slot takes 200 ms to arrive. It returns the
 // successive numbers of slots wanted, and the last limit.
 func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted []uint32, limit pb.StreamLimit) {
 	s := &step{

@@ -23,9 +23,10 @@ const (
 	// executeFor is the longest lease of an executor. Leases are up to a quarter shorter, so that they don't
 	// all end together.
 	executeFor = 20 * time.Second
-	// redialPause is the time between a broken connection and the next.
+	// redialPause is the pause before reconnecting after a connection breaks.
 	redialPause = 100 * time.Millisecond
-	// orphanGrace is how long a slice runs on without its keeper. Cancelling it ends its programs.
+	// orphanGrace is how long a slice keeps running after its keeper is gone. Cancelling the slice would end its
+	// programs.
 	orphanGrace = 2 * time.Second
 )
 
@@ -165,7 +166,8 @@ func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*r
 	return r, err
 }
 
-// start starts the processes that outlast a slice, because a slice that waits for them delays all results.
+// start starts the long-lived processes in advance, because a slice that had to wait for them would delay all
+// results.
 func (v *server) start(ctx context.Context, a *processor.Attempt) error {
 	own := *a
 	own.StartOnly = true

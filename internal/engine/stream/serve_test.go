@@ -27,7 +27,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// rig runs a stream of the numbers below rigRecords in virtual time. Its function copies one in a second.
+// rig runs a stream of the numbers below rigRecords in virtual time. Its function takes a second to copy a number.
 type rig struct {
 	sources.Source
 	sink.Sink

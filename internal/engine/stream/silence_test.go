@@ -43,7 +43,7 @@ func (f frozen) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// A record comes each half second, and for 9 s across the end of a window the job can't reach a broker.
+// A record comes every half second. For 9 s, during which a window ends, the job can't reach a broker.
 func TestNoWindowClosesWhileTheBrokerIsSilent(t *testing.T) {
 	longtest.Skip(t)
 	for name, c := range map[string]struct {

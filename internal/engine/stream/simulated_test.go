@@ -35,9 +35,9 @@ import (
 
 var simulated = flag.Uint64("simulated", 6, "how many streams from Kafka to Kafka are simulated")
 
-// Between two topics each message and each window is told once, whatever happens to connections
-// and keepers. A keeper may be killed, die before it reports, or go on after another keeper
-// has replaced it. The minutes that all of this takes go by at once.
+// A stream from one topic to another writes each message and each window once, whatever happens to connections and
+// keepers. A keeper may be killed, die before it reports, or keep running after another keeper has replaced it.
+// The test runs in virtual time.
 func TestSimulatedKafka(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range *simulated {
@@ -53,12 +53,12 @@ func TestSimulatedKafka(t *testing.T) {
 	}
 }
 
-// simulation is a broker, who writes to it, and keepers, one after the other.
+// simulation holds a broker, a producer, and a succession of keepers.
 type simulation struct {
 	*testing.T
 	random  *rand.Rand
 	query   string
-	windows bool // are asked for, and not messages
+	windows bool // the query computes windows instead of copying messages
 	broker  *kfake.Cluster
 	running sync.WaitGroup
 
@@ -66,7 +66,7 @@ type simulation struct {
 	want map[string]int // how many messages there are of each key
 }
 
-// messages are written in a simulation.
+// messages is the number of messages that a simulation produces.
 const messages = 300
 
 func (s *simulation) run() {
@@ -101,7 +101,7 @@ func (s *simulation) run() {
 	s.running.Wait()
 }
 
-// produce writes the numbers, some at a time.
+// produce writes the numbers, a few at a time.
 func (s *simulation) produce() {
 	client, err := kgo.NewClient(kgo.SeedBrokers(s.broker.ListenAddrs()...), kgo.Dialer(kafka.Dial), kgo.DefaultProduceTopic("numbers"), kgo.RecordPartitioner(kgo.RoundRobinPartitioner()))
 	if err != nil {
@@ -133,7 +133,7 @@ func (s *simulation) produce() {
 	}
 }
 
-// breakConnections has the broker hang up now and then, before it has done what it was asked.
+// breakConnections makes the broker close connections now and then, before it has handled the request.
 func (s *simulation) breakConnections() {
 	random := rand.New(rand.NewPCG(2, 8))
 	s.broker.Control(func(kmsg.Request) (kmsg.Response, error, bool) {
@@ -145,7 +145,7 @@ func (s *simulation) breakConnections() {
 	})
 }
 
-// keep has keepers follow the topic from checkpoint to checkpoint until all is told.
+// keep runs keepers over the topic, from checkpoint to checkpoint, until all results are written.
 func (s *simulation) keep(ctx context.Context, again func() processor.Step, told <-chan error) {
 	var checkpoint []byte
 	leases, failed := int64(0), uint32(0)
@@ -182,7 +182,7 @@ func (s *simulation) keep(ctx context.Context, again func() processor.Step, told
 		case <-abandoned:
 			old, longer := step, time.Duration(s.random.IntN(2))*5*time.Second
 			s.running.Go(func() {
-				<-time.After(longer) // it may not know yet that another one has its place
+				<-time.After(longer) // the old keeper may not know yet that it was replaced
 				kill()
 				<-ended
 				old.Close()
@@ -193,7 +193,7 @@ func (s *simulation) keep(ctx context.Context, again func() processor.Step, told
 	}
 }
 
-// told waits until all is there, and sees that nothing comes twice.
+// told waits until all results have arrived, and checks that none arrives twice.
 func (s *simulation) told() error {
 	client, err := kgo.NewClient(kgo.SeedBrokers(s.broker.ListenAddrs()...), kgo.Dialer(kafka.Dial), kgo.ConsumeTopics("copy"), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
 	if err != nil {

@@ -22,11 +22,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// slice is the records that an executor processes together. It never changes once it is cut.
+// slice is a group of records that an executor processes together. It never changes once it is cut.
 type slice struct {
 	name   queue.Name
 	pieces []sources.Piece
-	// The rows of windows that start before bound are late. Those before since are left out silently.
+	// Rows of windows that start before the time in bound are late. Rows of windows that start before the time in
+	// since are dropped silently.
 	bound, since clock.Micros
 	snapshots    map[string]*snapshot // of the tables, if the stream has state
 	grown        []*workpb.Column     // the input's new columns (see stateless); set only in an executor's first slice
@@ -101,8 +102,8 @@ func (st *stateless) open(makeStep func(*workpb.Step) (processor.Step, error)) (
 
 func (st *stateless) close() error { return chain.Close(slices.Concat(st.rows, st.probe, st.partial)) }
 
-// runSlice runs the steps over a slice. Counts and bad records go into the answer, because only one run
-// of a slice counts. After an error, the answer has no results.
+// runSlice runs the steps over a slice. Counts and bad records go into the answer, because a slice may run several
+// times and only one answer is used. After an error, the answer has no results.
 func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slice) (*answer, error) {
 	e, began := st.newExecution(ctx, a, s), time.Now()
 	err := chain.Caught(e.consume)
@@ -124,7 +125,7 @@ type execution struct {
 	*answer
 	ctx  context.Context
 	a    *processor.Attempt // reports to the answer
-	lock sync.Mutex         // for those reports, because the steps of a chain run concurrently
+	lock sync.Mutex         // guards these reports, because a chain's steps run concurrently
 
 	finished  int64         // the bytes of the slice that are processed
 	loading   time.Duration // the time spent on starting processes

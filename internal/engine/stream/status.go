@@ -17,11 +17,11 @@ const statusEvery = time.Second
 // rateWindow is roughly the time over which the rate is averaged.
 const rateWindow = 5 * time.Second
 
-// ceilings are the latency targets whose cost the status shows, beside the job's own.
+// ceilings are the latency targets whose cost the status shows, in addition to the job's own target.
 var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
 
-// observe updates the slots wanted, and reports the stream's state if they have changed, there is a new note, or a
-// report is due.
+// observe updates the wanted number of slots. It reports the stream's state if that number has changed, if there
+// is a new note, or if a report is due.
 func (l *lease) observe(now time.Time) {
 	waiting, since, _, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
 	waiting, since = waiting+l.crew.queue.Unstarted(), l.oldest(since)
@@ -51,7 +51,8 @@ func (l *lease) noteStall() {
 	}
 }
 
-// noteLostState says that functions have lost their variables, if this keeper continues the work of another.
+// noteLostState tells the user that functions have lost their variables, if this keeper continues the work of
+// another keeper.
 func (l *lease) noteLostState() {
 	if l.stateNoted {
 		return

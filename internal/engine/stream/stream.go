@@ -250,7 +250,8 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 			return nil, err
 		}
 		k.kept.mayIndex = k.looksUp()
-		k.kept.memory = allowance{own: a.MemoryBytes / 3, shared: s.deps.MemoryBytes / 5} // garbage takes as much again
+		// The shares are small, because uncollected garbage doubles the real memory use.
+		k.kept.memory = allowance{own: a.MemoryBytes / 3, shared: s.deps.MemoryBytes / 5}
 	}
 	if err = k.load(ctx, from); err != nil {
 		return nil, err

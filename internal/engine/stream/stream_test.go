@@ -26,8 +26,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Whatever the cut, the interleaving and the faults, each window is told once, and has all of
-// its records, unless they were too late, which are counted.
+// However the input is cut and interleaved, and whatever fails, each window is written once. It has all of its
+// records, except the late records, which are counted.
 func TestWindows(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	for seed := range longtest.Size[uint64](3, 16) {
@@ -37,7 +37,7 @@ func TestWindows(t *testing.T) {
 			jitter, lateness := r.IntN(8), r.IntN(8)
 			from, to := random(r, jitter), &table{random: r, fails: []float64{0, 0.1, 0.4}[r.IntN(3)]}
 			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
-			if r.IntN(2) == 0 { // which can't be taken apart
+			if r.IntN(2) == 0 { // this aggregate can't be split into partials
 				query = "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key"
 			}
 			late := play(t, query, &pb.Follow{
@@ -51,7 +51,7 @@ func TestWindows(t *testing.T) {
 	}
 }
 
-// Records may have members later that none of the first had, however many those were.
+// Later records may have fields that no record in the sample had, however large the sample was.
 func TestNewMembers(t *testing.T) {
 	const n = 30
 	first := record{1_500_000_000, "a"}
@@ -65,8 +65,7 @@ func TestNewMembers(t *testing.T) {
 	}
 }
 
-// turns is a log whose fragments are read one behind the other, and which ends when it is told
-// to.
+// turns is a log whose fragments are read one after the other, and which ends when the test says so.
 type turns struct {
 	*log
 	ends bool
@@ -92,8 +91,8 @@ func (l *turns) Run(ctx context.Context, _ sources.Text, from sources.Positions,
 	return nil
 }
 
-// Fragments that had nothing to read before a pause are waited for behind it: else what came
-// into one of them meanwhile would be late for what came into another.
+// After a pause of the stream, the watermark waits even for fragments that were idle before it. Otherwise the new
+// records of one fragment would make the new records of another late.
 func TestNobodyIsIdleBehindAPause(t *testing.T) {
 	longtest.Skip(t)
 	r := rand.New(rand.NewPCG(1, 5))
@@ -127,8 +126,8 @@ func TestNobodyIsIdleBehindAPause(t *testing.T) {
 	}
 }
 
-// A job that takes the place of another tells of each window that one has not told of, with
-// all of its records, wherever that happens.
+// A job that replaces another writes every window that the old job has not written, with all of its records,
+// whenever the replacement happens.
 func TestReplaced(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range longtest.Size[uint64](3, 16) {
@@ -146,7 +145,7 @@ func TestReplaced(t *testing.T) {
 				old.lease()
 			}
 			next := newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, queries[r.IntN(2)], follow, from, from, to)
-			if r.IntN(2) == 0 { // that of the old one is kept
+			if r.IntN(2) == 0 { // the new job starts from the old job's checkpoint
 				next.checkpoint = old.checkpoint
 			}
 			for next.leases == 0 {
@@ -176,7 +175,8 @@ func TestReplaced(t *testing.T) {
 	}
 }
 
-// Records without a time are told, unless they are dropped or written at once. The input's end writes their window.
+// The user gets a note about records without a time, unless the query drops them or writes them at once. Their
+// window is written when the input ends.
 func TestRecordsWithoutATimeAreTold(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	const times, tumbles = "SELECT if(key = 'b', NULL, ts) AS ts, key FROM input; ", "time_bucket(INTERVAL '10 s', ts)"
@@ -227,7 +227,7 @@ func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
 	}
 }
 
-// The last that is told of each group is what a query over all records gives.
+// The last result written for each group equals the result of a query over all records.
 func TestChanges(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	for seed := range longtest.Size[uint64](3, 12) {
@@ -253,7 +253,7 @@ func TestChanges(t *testing.T) {
 	}
 }
 
-// Rows that are only filtered are told once.
+// A query that only filters writes each row once.
 func TestRows(t *testing.T) {
 	for seed := range longtest.Size[uint64](2, 10) {
 		r := rand.New(rand.NewPCG(seed, 3))
@@ -274,8 +274,8 @@ func TestRows(t *testing.T) {
 	}
 }
 
-// An alert is there as long as each window has it, whether the others have rows that its query
-// leaves out or groups that it does, and also at the end of the input.
+// An alert fires for as long as every window has its row. This holds whether a WHERE or a HAVING leaves the other
+// windows empty, and also at the end of the input.
 func TestAlertsOfWindows(t *testing.T) {
 	bad := []int{2, 3, 5, 8}
 	from := &log{fragments: map[string][]record{"a": nil}}

@@ -21,7 +21,7 @@ import (
 // prepares reports whether the replaced job is still running.
 func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
 
-// stateDigest is equal for plans that build the same state, which they can therefore share.
+// stateDigest returns a digest that is equal for plans that build the same state, and can therefore share it.
 func stateDigest(plan *workpb.StreamStep) string {
 	return digest(&workpb.StreamStep{
 		Rows: plan.GetRows(), Partial: plan.GetPartial(), Combine: plan.GetCombine(), Kept: plan.GetKept(), Keys: plan.GetKeys(), Window: plan.GetWindow(),
@@ -29,7 +29,8 @@ func stateDigest(plan *workpb.StreamStep) string {
 	})
 }
 
-// specDigest is equal for two runs of one job, even if their samples of the input or their paths differ.
+// specDigest returns a digest that is equal for two runs of one job, even if their input samples or their paths
+// differ.
 func (k *keeper) specDigest() string {
 	if k.draft != nil {
 		return bookmarkedDigest(k.plan, k.draft)
@@ -41,7 +42,7 @@ func (k *keeper) specDigest() string {
 	return layoutDigest(k.plan) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
 }
 
-// bookmarkedDigest is specDigest for a stream with a bookmark.
+// bookmarkedDigest computes the specDigest of a stream with a bookmark.
 func bookmarkedDigest(plan *workpb.StreamStep, d *workpb.BookmarkDraft) string {
 	return layoutDigest(plan) + d.GetDefinition()[bookmark.StreamVersion]
 }
@@ -58,7 +59,7 @@ func layoutDigest(plan *workpb.StreamStep) string {
 func digest(m proto.Message) string {
 	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
-		panic(fmt.Sprintf("stream: encode a plan: %v", err)) // it was decoded in this process
+		panic(fmt.Sprintf("stream: encode a plan: %v", err)) // can't happen: this process has decoded the plan
 	}
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
@@ -113,8 +114,8 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 	return nil
 }
 
-// takeOver makes this job the sink's only writer. If the query or the sink has changed, a stream of changes writes all
-// groups again, because the sink may hold other results for them.
+// takeOver makes this job the sink's only writer. If the query or the sink has changed, a stream of changes writes
+// all groups again, because the sink may hold different results for them.
 func (l *lease) takeOver() error {
 	before := l.Spec
 	l.Spec = l.specDigest()

@@ -23,9 +23,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A replay must put each record into the group that it was in before, or the sink counts it twice. So
-// the steps of a stream with state read snapshots of their tables, and checkpoints hold the snapshots.
-// No result depends on a snapshot until a checkpoint has it.
+// A replay must put each record into the same group as before, or the sink would count the record twice. So the
+// steps of a stream with state read snapshots of their tables, and checkpoints hold the snapshots. No result may
+// depend on a snapshot until a checkpoint has saved it.
 
 // tablesPause is the least time between two changes of the tables, each of which costs a checkpoint.
 const tablesPause = 2 * time.Second
@@ -38,7 +38,7 @@ var errLargeTable = errors.New("the table is too large for a checkpoint")
 
 // snapshot is the content of a table. Checkpoints store its exported fields by name.
 type snapshot struct {
-	// Version identifies the files that were read last, with or without success.
+	// Version identifies the files that were read last, whether or not the read succeeded.
 	Version string
 	// Columns and Rows describe the content.
 	Columns []*workpb.Column
@@ -60,8 +60,8 @@ type tables struct {
 	snapshots map[string]*snapshot   // by tableKey
 
 	unsaved     bool      // no checkpoint has the snapshots yet
-	unpublished bool      // the bookmark may lack them
-	stale       bool      // the files have changed, and the snapshots wait for running slices
+	unpublished bool      // the bookmark may lack the snapshots
+	stale       bool      // the files have changed; the refresh waits for running slices
 	unused      bool      // no epoch has run since the snapshots changed
 	checked     bool      // the files were compared with the snapshots at least once
 	notBefore   time.Time // the earliest time of the next comparison
@@ -90,7 +90,7 @@ func tablesOf(step *workpb.Step) []*workpb.Table {
 
 // makeStep makes a step that reads snapshots in place of its tables' files.
 func (ts *tables) makeStep(planned *workpb.Step) (processor.Step, error) {
-	made, err := ts.deps.Make(planned) // which fails if this worker can't run the step
+	made, err := ts.deps.Make(planned) // fails if this worker can't run the step
 	if err != nil || len(tablesOf(planned)) == 0 {
 		return made, err
 	}
@@ -185,7 +185,7 @@ func (ts *tables) query(ctx context.Context, a *processor.Attempt, t *workpb.Tab
 	return errors.Join(step.Run(ctx, a, processor.Input{}, to), step.Close())
 }
 
-// packed is an output that keeps bytes as they are, and records as a compressed Arrow stream.
+// packed is an output that stores bytes unchanged, and stores records as a compressed Arrow stream.
 type packed struct {
 	bytes  []byte
 	stream *ipc.Writer
@@ -238,9 +238,9 @@ func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
 	return nil
 }
 
-// tablesReady reports whether a slice may be cut with the current snapshots. If a table's files have changed, it waits
-// until no slice runs, and reads them. The lease must then end with a checkpoint. While results are gathered for a
-// file, the change waits for the next lease, because a checkpoint would write that file early.
+// tablesReady reports whether a slice may be cut with the current snapshots. If a table's files have changed, it
+// waits until no slice runs, and then reads the files. The lease must then end with a checkpoint. While results
+// are gathered for a file, the change waits for the next lease, because a checkpoint would write that file early.
 func (l *lease) tablesReady(now time.Time) bool {
 	if l.saving { // a change needs a checkpoint of its own
 		return true
@@ -306,7 +306,7 @@ func (s *snapshotStep) update() error {
 	return s.use(current)
 }
 
-// use replaces the step with one that reads snapshots like the outputs of an earlier stage.
+// use replaces the step with a new step that reads the snapshots as if they were the outputs of an earlier stage.
 func (s *snapshotStep) use(snapshots []*snapshot) error {
 	step := proto.CloneOf(s.planned)
 	var reads []processor.Read

@@ -75,7 +75,7 @@ func (s *teams) plan() {
 	s.step, s.leases = s.again(), 0
 }
 
-// add adds records, and runs leases until one has lasted its whole time. If it crashes, that lease's
+// add adds records, and runs leases until one has lasted its full length. If crashes is true, that lease's
 // checkpoint is lost.
 func (s *teams) add(records int64, crashes bool) {
 	s.from.records.Add(records)

@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hops reports whether a stream has hopping windows. A record is then late if its oldest window is closed, and
-// still counts in the open ones.
+// hops reports whether a stream has hopping windows. A record is then late if its oldest window is closed, but it
+// still counts in its open windows.
 func hops(plan *workpb.StreamStep) bool {
 	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_HOPPING
 }

@@ -49,7 +49,7 @@ func (l *log) hopCounts() map[row]int {
 	return all
 }
 
-// sessionCounts is the model of the query of that name.
+// sessionCounts is the model of the query with the same name.
 func (l *log) sessionCounts() map[row]int {
 	var records []record
 	for _, more := range l.fragments {
@@ -133,7 +133,7 @@ func lateBy(late time.Duration) *pb.Follow {
 	return &pb.Follow{Latency: durationpb.New(time.Millisecond), Late: durationpb.New(late), Idle: durationpb.New(time.Hour), KeepLate: true}
 }
 
-const someStart = 1_500_000_000 // of a minute
+const someStart = 1_500_000_000 // the start of a minute
 
 // Each kind of window gives the model's answer, while checkpoints are lost and the query is replaced.
 func TestKindsOfWindows(t *testing.T) {
@@ -156,7 +156,8 @@ func TestKindsOfWindows(t *testing.T) {
 					name := fmt.Sprint(r.IntN(2))
 					from.fragments[name] = append(from.fragments[name], record{at - r.IntN(7), fmt.Sprint("k", r.IntN(3))})
 				}
-				queries := []string{test.query, strings.Replace(test.query, "count(*)", "len(list(key))", 1)} // partials, and records
+				// The first query keeps partials, and the second keeps records.
+				queries := []string{test.query, strings.Replace(test.query, "count(*)", "len(list(key))", 1)}
 				p := newPlayer(t, &workpb.JobContext{JobId: "old"}, queries[seed%2], lateBy(6*time.Second), from, from.log, to)
 				for i := range 3 {
 					from.before = someStart + 100*(i+1)

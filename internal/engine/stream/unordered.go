@@ -6,9 +6,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// In an unordered stream each slice is one record, and its results are written as soon as it has an answer.
-// Its position still moves in order. So the progress lists the early records, and a later keeper drops their
-// results.
+// In an unordered stream each slice is one record, and its results are written as soon as it has an answer. The
+// stream's positions still advance in order. So the progress lists the records that were written early, and a
+// later keeper drops their results.
 
 // early is a range of a fragment whose results are written, although earlier records are unfinished.
 type early struct {
@@ -18,7 +18,8 @@ type early struct {
 
 func (k *keeper) unordered() bool { return k.job.GetSpec().GetSink().GetUnordered() }
 
-// cutsSingly reports whether each slice must be one record. That includes the early records of an earlier job.
+// cutsSingly reports whether each slice must be one record. That holds in an unordered stream, and as long as an
+// earlier job's early records remain.
 func (k *keeper) cutsSingly() bool { return k.unordered() || len(k.Early) > 0 }
 
 // wroteEarly reports whether the results of a slice are written already.

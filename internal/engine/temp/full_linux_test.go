@@ -8,8 +8,7 @@ import (
 	"testing"
 )
 
-// A worker starts again on a disk on which its former self left no room for so much
-// as a folder.
+// A worker restarts on a disk that its previous process has left too full even for a new folder.
 func TestADiskFullOfAFormerSelf(t *testing.T) {
 	parent := t.TempDir()
 	if err := syscall.Mount("tmpfs", parent, "tmpfs", 0, "nr_inodes=12"); err != nil {

@@ -61,7 +61,7 @@ func Open(parent string) (*Folder, error) {
 // may end soon, so With first waits until the folders of crashed processes are removed.
 func With(do func(folder string) error) error { return WithIn(os.TempDir(), do) }
 
-// WithIn is With for a new folder under parent.
+// WithIn is like With, but creates the folder under parent.
 func WithIn(parent string, do func(folder string) error) error {
 	f, err := Open(parent)
 	if err != nil {
@@ -77,7 +77,7 @@ func WithIn(parent string, do func(folder string) error) error {
 	return err
 }
 
-// inUse is the set of the paths of running calls of With.
+// inUse holds the folder paths of all running calls of With.
 var inUse sync.Map
 
 // Abandon removes the folders of running calls of With. A process calls it if it must exit before they return.
@@ -135,7 +135,8 @@ func (f *Folder) Check() error {
 // checkEvery is how long CheckRecent trusts a check. An attempt relies on its check for much longer.
 const checkEvery = time.Millisecond
 
-// CheckRecent is Check, unless a check has just passed. The system call would be a large part of a tiny batch.
+// CheckRecent is like Check, but does nothing if a check has just passed. The system call would be a large part of
+// the cost of a tiny batch.
 func (f *Folder) CheckRecent() error {
 	if at := f.passed.Load(); at != nil && time.Since(*at) < checkEvery {
 		return nil

@@ -30,8 +30,8 @@ func there(path string) bool {
 	return err == nil
 }
 
-// Somebody who tidies up takes the folder away: it is made anew, and still nobody
-// else's to clean up.
+// A cleanup tool removes the folder. The worker recreates it, and other workers' cleaners leave the new folder
+// alone.
 func TestTheFolderIsRemoved(t *testing.T) {
 	f := open(t, t.TempDir())
 	made := f.Generation()
@@ -41,7 +41,7 @@ func TestTheFolderIsRemoved(t *testing.T) {
 	if err := os.RemoveAll(filepath.Dir(f.Path())); err != nil {
 		t.Fatal(err)
 	}
-	for range 2 { // two attempts failed by it
+	for range 2 { // two attempts have failed because of the removal
 		if said, err := f.Recover(t.Context(), errors.New("no file"), made); !strings.Contains(said, "removed") || err != nil {
 			t.Fatalf("it says %q, %v", said, err)
 		}
@@ -52,11 +52,11 @@ func TestTheFolderIsRemoved(t *testing.T) {
 	}
 }
 
-// The folder of a worker that is gone is removed by the next; one in use is not.
+// The next worker removes a dead worker's folder, but not a folder that is in use.
 func TestCleanUpAfterACrash(t *testing.T) {
 	parent := filepath.Join(t.TempDir(), "[odd]*")
 	alive := open(t, parent)
-	<-alive.clean.done // or it would be at the crashed one at the same time
+	<-alive.clean.done // otherwise this cleaner would also work on the crashed folder
 	crashed, foreign := filepath.Join(parent, prefix+"crashed"), filepath.Join(parent, prefix+"of-cotton")
 	if err := errors.Join(os.Mkdir(crashed, 0o700), os.Mkdir(foreign, 0o700),
 		os.WriteFile(filepath.Join(crashed, lockName), nil, 0o600), os.WriteFile(filepath.Join(crashed, "run"), []byte("x"), 0o600)); err != nil {
@@ -70,8 +70,8 @@ func TestCleanUpAfterACrash(t *testing.T) {
 	}
 }
 
-// A disk that is full of what a worker's former self left is no batch's fault:
-// whoever meets it waits until that is gone.
+// A batch is not blamed for a disk that is full of a dead worker's files. The attempt waits until these files are
+// removed.
 func TestADiskThatDeadWorkersFill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := open(t, t.TempDir())
@@ -90,7 +90,7 @@ func TestADiskThatDeadWorkersFill(t *testing.T) {
 			f.clean = &cleaner{quit: make(chan struct{}), done: make(chan struct{}), removed: removes}
 			return sync.OnceFunc(func() { close(f.clean.done) })
 		}
-		time.AfterFunc(time.Second, clean(false)) // once it waits
+		time.AfterFunc(time.Second, clean(false)) // ends the cleaning while Recover waits
 		if said := excuse(t.Context(), syscall.ENOSPC); said != "" {
 			t.Errorf("the cleaning found nothing, and it says %q", said)
 		}
@@ -104,7 +104,7 @@ func TestADiskThatDeadWorkersFill(t *testing.T) {
 		if said := excuse(t.Context(), syscall.EIO); said != "" {
 			t.Errorf("a broken disk: %q", said)
 		}
-		time.AfterFunc(time.Second, cleaned) // once it waits
+		time.AfterFunc(time.Second, cleaned) // ends the cleaning while Recover waits
 		began := time.Now()
 		if said := excuse(t.Context(), syscall.EDQUOT); !strings.Contains(said, "dead workers") || time.Since(began) != time.Second {
 			t.Errorf("it says %q after %v", said, time.Since(began))

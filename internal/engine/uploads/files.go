@@ -25,7 +25,7 @@ type Files struct {
 	*job
 	source  []*pb.Upload // the job's inputs, or one table's files
 	uploads *Uploads
-	ctx     context.Context // the attempt's
+	ctx     context.Context // the attempt's context
 
 	mu    sync.Mutex
 	held  []*copied
@@ -51,7 +51,7 @@ func (f *Files) Table(t *workpb.Table) *Files {
 // HasPrograms reports whether any upload is for the job's programs.
 func (f *Files) HasPrograms() bool { return f != nil && len(f.programs) > 0 }
 
-// Has reports whether a path is that of an uploaded input or table.
+// Has reports whether path names an uploaded input or table file.
 func (f *Files) Has(path string) (there bool) {
 	if f != nil {
 		_, there = f.at[path]

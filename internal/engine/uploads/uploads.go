@@ -63,7 +63,7 @@ func (u *Uploads) Of(ctx context.Context, of *workpb.JobContext) *Files {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	j := u.jobs[of.GetJob()]
-	if j == nil || len(j.files) != len(of.GetUploads()) { // the worker may have missed the end before a retry
+	if j == nil || len(j.files) != len(of.GetUploads()) { // the job was retried, and this worker may have missed its end
 		j = newJob(of, u.folder)
 		u.jobs[j.number] = j
 	}

@@ -38,7 +38,8 @@ type written struct{ n *int64 }
 
 func (w written) Write(p []byte) (int, error) { *w.n += int64(len(p)); return len(p), nil }
 
-// uploaded is the job 7 with files, by their paths; those for programs begin with a dot.
+// uploaded stores files for job 7, given as pairs of a path and a content, and returns the job. Paths that begin
+// with "./" are files for programs.
 func uploaded(t *testing.T, in store.Store, files ...string) *workpb.JobContext {
 	t.Helper()
 	job := &workpb.JobContext{Job: 7}
@@ -88,8 +89,8 @@ func TestReadingOnTakesOneStream(t *testing.T) {
 	}
 }
 
-// A copy is made once for all who work on the job, stays while anybody needs it, and
-// makes room for others then.
+// A copy is made once for all attempts of a job. It stays while any attempt needs it, and can be evicted
+// afterwards.
 func TestCopies(t *testing.T) {
 	in, folder := &counting{Store: store.NewMemory()}, t.TempDir()
 	job := uploaded(t, in, "a", "aaaa", "b", "bbbb", "c", "cccc", "./run", "x")
@@ -125,7 +126,7 @@ func TestCopies(t *testing.T) {
 	two.Close()
 
 	three := u.Of(t.Context(), job)
-	path(three, "b") // is there still
+	path(three, "b") // b is still cached
 	path(three, "c")
 	if _, err := os.Stat(a); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("nobody needs it, and it takes room: %v", err)
@@ -187,7 +188,7 @@ func TestAJobWithoutFiles(t *testing.T) {
 	files.Close()
 }
 
-// A program can make links in its folder, and the worker writes there, too.
+// A program can create links in its folder, into which the worker also writes.
 func TestLinksOfPrograms(t *testing.T) {
 	in, outside := store.NewMemory(), t.TempDir()
 	job := uploaded(t, in, "./run", "#!", "./lib/keys", "mine")

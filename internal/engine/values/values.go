@@ -17,21 +17,22 @@ const hashBytes = 16
 
 type hash [hashBytes]byte
 
-// Selection collects the records of an input whose runs have not succeeded. Each earlier run stands for one
-// record, so a value that occurs twice runs twice.
+// Selection collects the records of an input whose runs have not succeeded yet. Each earlier run accounts for only
+// one record, so a value that occurs twice runs twice.
 type Selection struct {
 	// New has the selected records.
 	New *bookmarkpb.NewValues
-	// Seen counts all records, and Left the new ones that had no room.
+	// Seen counts all records. Left counts the new records that didn't fit into the selection.
 	Seen, Left int64
 
 	room        int // in bytes
 	done, added []byte
-	unmatched   map[hash]uint32 // the runs of done that have no record yet
+	unmatched   map[hash]uint32 // counts of the runs in done that no record has matched yet
 	buffer      []byte
 }
 
-// NewSelection begins a selection of about maxBytes at most. Hashes is as in KnownValues, and failed as in KeptJob.
+// NewSelection starts a selection that is limited to about maxBytes. For the formats of hashes and failed, see
+// KnownValues and KeptJob.
 func NewSelection(hashes []byte, failed []int64, maxBytes int) *Selection {
 	count := len(hashes) / hashBytes
 	s := &Selection{New: &bookmarkpb.NewValues{}, room: maxBytes, done: make([]byte, 0, len(hashes)), unmatched: make(map[hash]uint32, count)}

@@ -22,7 +22,7 @@ const (
 	// accountFolder is where Kubernetes puts the files of a pod's service account.
 	accountFolder  = "/var/run/secrets/kubernetes.io/serviceaccount"
 	requestTimeout = 30 * time.Second
-	// maxAnswerBytes holds the descriptions of about 10,000 pods.
+	// maxAnswerBytes limits a response. It is enough for the descriptions of about 10,000 pods.
 	maxAnswerBytes = 128 << 20
 )
 

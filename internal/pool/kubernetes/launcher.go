@@ -78,7 +78,7 @@ func (t podTemplate) avoid(nodes []string) {
 		return
 	}
 	var fields []object
-	for _, node := range nodes { // a field takes one value
+	for _, node := range nodes { // a field selector accepts only one value
 		fields = append(fields, object{"key": "metadata.name", "operator": "NotIn", "values": []string{node}})
 	}
 	const preferred = "preferredDuringSchedulingIgnoredDuringExecution"
@@ -169,18 +169,18 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	return all, nil
 }
 
-// refusedPod matches the start of an event's message, which differs with each try.
+// refusedPod matches the start of an event's message. That part names the pod, so it differs with each try.
 var refusedPod = regexp.MustCompile(`^.*?pods "[^"]*" is forbidden: `)
 
-// explainMissingPod finds out why Jobs have no pod, such as a quota. Only events tell. It asks about the oldest
-// such Job, since all are alike.
+// explainMissingPod finds out why Jobs have no pod, for example because of a quota. The reason appears only in
+// events. It looks only at the oldest such Job, since all Jobs are alike.
 func (l *Launcher) explainMissingPod(ctx context.Context, all []pool.Allocation) {
 	first := slices.IndexFunc(all, func(a pool.Allocation) bool { return a.Reason == noPod })
 	if first < 0 {
 		return
 	}
 	path := "events?fieldSelector=" + url.QueryEscape("reason=FailedCreate,involvedObject.name="+all[first].ID)
-	events, _ := list[cause](ctx, l.api, path) // the pool works without a reason
+	events, _ := list[cause](ctx, l.api, path) // the reason is optional, so ignore errors
 	for i, a := range all {
 		if a.Reason == noPod && len(events) > 0 {
 			all[i].Reason = refusedPod.ReplaceAllString(events[len(events)-1].Message, "")
@@ -188,7 +188,7 @@ func (l *Launcher) explainMissingPod(ctx context.Context, all []pool.Allocation)
 	}
 }
 
-// Cancel deletes a Job, unless its pod has started. A worker that starts during the call drains.
+// Cancel deletes a Job, unless its pod has started. If the worker starts during the call, it drains and exits.
 func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
 	started, err := list[pod](ctx, l.api, "pods?fieldSelector=status.phase%3DRunning&labelSelector="+url.QueryEscape("job-name="+a.ID))
 	if err != nil || len(started) > 0 {

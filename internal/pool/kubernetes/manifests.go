@@ -20,8 +20,8 @@ const (
 	TokenFile = "/run/millrace/token"
 )
 
-// Manifests describes the objects of one pool. They hold no key, so they are the same each time. They name
-// no namespace, which leaves the choice to kubectl.
+// Manifests describes the Kubernetes objects of one pool. The manifests contain no keys, so they are the same each
+// time. They name no namespace, which leaves the choice to kubectl.
 type Manifests struct {
 	// Name is the name of the StatefulSet and its Service, and the start of the other objects' names.
 	Name  string
@@ -37,13 +37,13 @@ type Manifests struct {
 	Resources map[string]string
 	// EnvFrom names Secrets whose entries become the workers' environment variables.
 	EnvFrom []string
-	// ServiceAccount and DataClaim name objects of the user's, for the workers. They may be empty.
+	// ServiceAccount and DataClaim name user-provided objects for the workers. They may be empty.
 	ServiceAccount, DataClaim string
 	// Drain is the workers' --drain-within.
 	Drain time.Duration
 }
 
-// GraceSeconds is the time that a deleted worker gets before it is killed. It outlasts the drain.
+// GraceSeconds is the time that a deleted worker gets before it is killed. It is longer than the drain time.
 func (m Manifests) GraceSeconds() int { return int(m.Drain.Seconds()) + 15 }
 
 // Devices returns the resources such as nvidia.com/gpu. Their nodes usually have a taint of the same name.

@@ -57,7 +57,7 @@ type (
 
 func (c cause) text() string { return strings.Trim(c.Reason+": "+c.Message, ": ") }
 
-// allocation describes a Job. Its pod is nil if it has none.
+// allocation converts a Job to an allocation. The parameter p is the Job's pod, or nil if it has none.
 func (j job) allocation(p *pod) pool.Allocation {
 	a := pool.Allocation{ID: j.Metadata.Name, Worker: j.Metadata.Name}
 	switch {
@@ -89,7 +89,7 @@ func (p *pod) isOverdue() bool {
 	return !end.IsZero() && time.Now().After(end)
 }
 
-// outlivesWorker reports whether a pod runs only for other containers, such as a proxy that the site has injected.
+// outlivesWorker reports whether only other containers keep a pod running, such as an injected proxy sidecar.
 func (p *pod) outlivesWorker() bool {
 	all := p.Status.ContainerStatuses
 	isEndedWorker := func(c container) bool { return c.Name == workerContainer && !c.State.Terminated.FinishedAt.IsZero() }

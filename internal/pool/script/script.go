@@ -16,14 +16,14 @@ import (
 	"github.com/millrace/millrace/internal/pool"
 )
 
-// Launcher calls a script. It is also the place of the pool's token.
+// Launcher calls a script. It is also the pool's TokenPlace.
 type Launcher struct {
 	pool.TokenFile
 	script, program string
 	id, folder      string
 }
 
-// New returns the launcher of the pool with an ID and a private folder.
+// New returns a launcher for the pool with the given ID and private folder.
 func New(script, id, folder string) (*Launcher, error) {
 	if _, err := exec.LookPath(script); err != nil {
 		return nil, fmt.Errorf("the launcher can't be run: %w; name an executable file, as in ./launcher", err)

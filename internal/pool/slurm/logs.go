@@ -11,7 +11,7 @@ import (
 const (
 	// maxEndedLogs is the number of ended workers whose logs are kept.
 	maxEndedLogs = 20
-	// maxLogBytes is the size at which a running worker's log begins anew.
+	// maxLogBytes is the size at which a running worker's log is truncated.
 	maxLogBytes = 8 << 20
 	// tailBytes is how much of a log is read for its last line.
 	tailBytes = 4 << 10

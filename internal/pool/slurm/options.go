@@ -32,7 +32,8 @@ var refusedOptions = []struct{ long, short, why string }{
 	{"--version", "-V", noJob},
 }
 
-// optionForm matches a long option with its value, or a short one. A short one may follow switches, as in -vN2.
+// optionForm matches a long option with its value, or a short option. A short option may follow switches, as in
+// -vN2.
 var optionForm = regexp.MustCompile(`(?s)^(?:(--[^=]+)=?|-[HOQsv]*(\w))(.*)`)
 
 // checkOptions returns an error for the first refused option. Like sbatch, it accepts abbreviations.
@@ -60,7 +61,8 @@ func checkOptions(options []string) error {
 	return nil
 }
 
-// excluding appends an --exclude for the nodes. It repeats the user's excluded nodes, because only the last one counts.
+// excluding appends an --exclude option for the nodes. The option includes the nodes that the user has excluded,
+// because sbatch uses only the last --exclude.
 func excluding(options, nodes []string) []string {
 	if len(nodes) == 0 {
 		return options
@@ -82,8 +84,9 @@ func excluding(options, nodes []string) []string {
 }
 
 var (
-	// droppedVariables describe an enclosing allocation, filter the queue, stand for refused options, or are
-	// this process's own settings. The workers get their settings as flags.
+	// droppedVariables matches the variables to remove from the environment. They describe an enclosing
+	// allocation, filter the queue, stand for refused options, or configure this process. The workers get their
+	// settings as flags.
 	droppedVariables = regexp.MustCompile(`^(SLURMD?_|SQUEUE_|SCANCEL_|MILLRACE_|(SBATCH_(ARRAY_INX|WAIT|CLUSTERS)|(CUDA|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL)=)`)
 	// keptVariables are the exceptions.
 	keptVariables = regexp.MustCompile(`^(SLURM_(CONF|CONF_SERVER|JWT)|MILLRACE_LOG)=`)
@@ -94,7 +97,7 @@ func environment(all []string) []string {
 	inAllocation := slices.ContainsFunc(all, func(v string) bool { return strings.HasPrefix(v, "SLURM_JOB_ID=") })
 	return slices.DeleteFunc(all, func(v string) bool {
 		if strings.HasPrefix(v, "TMPDIR=") {
-			return inAllocation // that folder is often on one node, and for one job
+			return inAllocation // an allocation's TMPDIR is often specific to one node and one job
 		}
 		return droppedVariables.MatchString(v) && !keptVariables.MatchString(v)
 	})

@@ -24,7 +24,7 @@ import (
 // checkTimeout bounds the call of sbatch in Check.
 const checkTimeout = time.Minute
 
-// Launcher calls Slurm's commands. It is also the place of the pool's token.
+// Launcher calls Slurm's commands. It is also the pool's TokenPlace.
 type Launcher struct {
 	pool.TokenFile
 	program string
@@ -33,7 +33,7 @@ type Launcher struct {
 	logs    logFolder
 }
 
-// New returns the launcher of the pool with an ID and a private folder. The options have passed Check.
+// New returns a launcher for the pool with the given ID and private folder. The options must have passed Check.
 func New(id, folder string, options []string) (*Launcher, error) {
 	program, err := os.Executable()
 	return &Launcher{
@@ -42,8 +42,8 @@ func New(id, folder string, options []string) (*Launcher, error) {
 	}, err
 }
 
-// temporaryRefusal matches the refusals of sbatch that can end by themselves: those for nodes that are
-// down, a full quota, or a busy controller.
+// temporaryRefusal matches the errors of sbatch that can go away by themselves: nodes that are down, a full quota,
+// or a busy controller.
 var temporaryRefusal = regexp.MustCompile(`(?i)not available|unavailable|policy|unable to contact|timed out`)
 
 // Check returns an error if no worker can be submitted with these arguments for sbatch. It submits nothing.
@@ -68,8 +68,8 @@ func Check(ctx context.Context, options []string, logger *slog.Logger) error {
 	return nil
 }
 
-// Start submits a job that runs the worker. Slurm refuses a job that excludes all suitable nodes, so it then
-// excludes only the latest bad node, and then none.
+// Start submits a job that runs the worker. Slurm refuses a job that excludes all suitable nodes. In that case
+// Start retries, first excluding only the latest bad node, and then excluding none.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 	for avoid := w.Avoid; ; avoid = avoid[max(len(avoid)-1, 1):] {
 		err := sbatch(ctx, excluding(l.options, avoid), "--job-name="+w.Name, "--wrap="+l.script(w))
@@ -79,13 +79,15 @@ func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 	}
 }
 
-// nodeRefusal matches the refusals of sbatch that are about nodes. After others, such as a timeout, the job may exist.
+// nodeRefusal matches the errors of sbatch that are about nodes. After any other error, such as a timeout, the job
+// may have been submitted.
 var nodeRefusal = regexp.MustCompile(`(?i)node|processors requested|specification`)
 
 //go:embed worker.sh
 var workerScript string
 
-// script returns the shell commands of a worker's job. Slurm stores them, so they have only the token's path.
+// script returns the shell commands of a worker's job. Slurm stores them, so they contain the token's path instead
+// of the token.
 func (l *Launcher) script(w pool.Worker) string {
 	line := "set --"
 	for _, arg := range append([]string{l.logs.path(w.Name), l.program, "--token=" + string(l.TokenFile)}, w.Args...) {
@@ -103,8 +105,8 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	return l.allocations(text), nil
 }
 
-// endedStates has the states of an ended job. The value says whether Slurm has ended the worker, in
-// which case the worker's last line doesn't tell why.
+// endedStates has the states of an ended job. The value is true if Slurm ended the worker. In that case the last
+// line of the worker's log doesn't give the reason.
 var endedStates = map[string]bool{
 	"COMPLETING": false, "COMPLETED": false, "FAILED": false, "SPECIAL_EXIT": false, "STAGE_OUT": false,
 	"BOOT_FAIL": true, "CANCELLED": true, "DEADLINE": true, "NODE_FAIL": true, "OUT_OF_MEMORY": true,
@@ -135,7 +137,7 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 	switch bySlurm, hasEnded := endedStates[state]; {
 	case state == "PENDING" && reason == "None":
 		a.State = pool.Pending
-	case state == "PENDING", strings.HasSuffix(state, "_HOLD"): // held, as after the end of its reservation
+	case state == "PENDING", strings.HasSuffix(state, "_HOLD"): // Slurm holds a job when its reservation ends, for example
 		a.State, a.Reason = pool.Pending, reason
 	case !hasEnded:
 		a.State = pool.Running
@@ -146,7 +148,7 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 		a.Reason = cmp.Or(l.logs.lastLine(worker),
 			fmt.Sprintf("job %s wrote no log: if the nodes can't write to %s, set XDG_STATE_HOME to a shared folder", id, l.logs))
 	}
-	if state == "COMPLETING" { // it hides the final state
+	if state == "COMPLETING" { // this state hides the final state
 		a.State = pool.Ending
 	}
 	return a
@@ -175,7 +177,7 @@ func call(ctx context.Context, tool string, args ...string) (string, error) {
 	if err == nil {
 		return text, nil
 	}
-	// All lines count: a site's own explanation comes before Slurm's general one.
+	// Keep all lines, because a site's own explanation comes before Slurm's general message.
 	oneLine := strings.NewReplacer(tool+": error: ", "", tool+": ", "", "\n", "; ").Replace(message)
 	return "", fmt.Errorf("%s: %.800s", tool, cmp.Or(oneLine, err.Error()))
 }

@@ -25,7 +25,7 @@ func newLauncher(t *testing.T) *Launcher {
 	return l
 }
 
-// writeLog writes a worker's log, with a time of change in seconds.
+// writeLog writes a worker's log, and sets its modification time, given in seconds.
 func writeLog(t *testing.T, l *Launcher, worker, text string, changed int) {
 	path := l.logs.path(worker)
 	if err := errors.Join(os.WriteFile(path, []byte(text), 0o600), os.Chtimes(path, time.Time{}, time.Unix(int64(changed), 0))); err != nil {

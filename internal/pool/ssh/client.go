@@ -25,7 +25,8 @@ const (
 	// Logins begin loginEvery apart, after a burst of loginBurst. By default, the sshd of a jump host drops
 	// connections when 10 logins are under way.
 	loginBurst, loginEvery = 8, 50 * time.Millisecond
-	// maxCopies is how many hosts receive the program at once. With a shared home, the others then find it.
+	// maxCopies is how many hosts receive the program at once. If the hosts share a home folder, the remaining
+	// hosts then find the program already there.
 	maxCopies = 4
 	// stepWithin is the timeout for each step of a start.
 	stepWithin = time.Minute
@@ -140,7 +141,7 @@ var (
 	errFlood = errors.New("its worker opens too many connections")
 )
 
-// start answers the host until its worker runs.
+// start runs the startup dialogue with the host (see marker), until the worker runs.
 func (c *client) start(ctx context.Context, p *process, w worker) error {
 	lines := bufio.NewScanner(io.LimitReader(p, maxNoise+1))
 	lines.Buffer(nil, 2*maxNoise)
@@ -206,8 +207,8 @@ func (w timedWriter) Write(b []byte) (n int, _ error) {
 	return n, nil
 }
 
-// serve serves a worker's connections until its session ends. It returns the time of the first one, which may
-// take stepWithin.
+// serve serves a worker's connections until its session ends. It waits up to stepWithin for the first connection,
+// and returns the time at which that connection arrived.
 func (c *client) serve(ctx context.Context, p *process, w worker) (readyAt time.Time, err error) {
 	session, err := yamux.Server(watched{p.pipes}, sessionConfig())
 	if err != nil {

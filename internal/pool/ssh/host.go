@@ -26,8 +26,8 @@ type Host struct {
 	Slots int
 }
 
-// hostSyntax admits nothing that ssh takes for an option, or that the shell of a ProxyCommand interprets.
-// It is slow to compile.
+// hostSyntax matches valid hosts. It rejects anything that ssh would take for an option, or that the shell of a
+// ProxyCommand would interpret. It is compiled lazily, because compiling is slow.
 var hostSyntax = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`^(?:([1-9]\d{0,3})/)?((?:\w[\w.@-]{0,254}@)?(?:\w[\w.+-]{0,254}(?::\d{1,5})?|[[:xdigit:]]{0,4}(?::[[:xdigit:]]{0,4}){2,7}))$`)
 })

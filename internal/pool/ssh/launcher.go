@@ -18,7 +18,7 @@ type Launcher struct {
 	alive  context.Context
 	cancel context.CancelFunc
 	runs   sync.WaitGroup
-	inUse  []sync.Mutex // for each host; a worker waits until the host's check has copied the program
+	inUse  []sync.Mutex // one per host; makes a worker wait until Check has copied the program there
 
 	mu          sync.Mutex
 	token       string
@@ -70,7 +70,7 @@ func (l *Launcher) Check(ctx context.Context, args []string) error {
 	return noHostError(hosts, errs)
 }
 
-// Hosts returns the hosts' names. Those whose data roots Check has found to differ come last.
+// Hosts returns the hosts' names. Hosts on which Check has found different data roots come last.
 func (l *Launcher) Hosts() []string {
 	r := l.client.roots
 	r.mu.Lock()
@@ -140,14 +140,14 @@ func (l *Launcher) forward(ctx context.Context, from net.Conn) {
 	}
 	defer context.AfterFunc(ctx, func() { to.Close() })()
 	if local, ok := to.(*net.TCPConn); ok {
-		// The system would let this buffer grow to megabytes. A slow link empties that so slowly that the
-		// coordinator takes the connection for dead.
+		// Limit the buffer, which the system would let grow to megabytes. A slow link would take so long to empty
+		// it that the coordinator would consider the connection dead.
 		_ = local.SetReadBuffer(4 * maxWrite)
 	}
 	splice(from, to)
 }
 
-// List returns the allocations. It returns an ended one only once.
+// List returns the allocations. It reports each ended allocation only once.
 func (l *Launcher) List(context.Context) (list []pool.Allocation, _ error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -158,7 +158,7 @@ func (l *Launcher) List(context.Context) (list []pool.Allocation, _ error) {
 	return list, nil
 }
 
-// Cancel ends the input of a worker that is still pending.
+// Cancel stops a worker that is still pending, by closing its input.
 func (l *Launcher) Cancel(_ context.Context, target pool.Allocation) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

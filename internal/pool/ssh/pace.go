@@ -6,22 +6,22 @@ import (
 	"time"
 )
 
-// All connections of a worker share the buffers of one ssh connection, which hold megabytes. A heartbeat would wait
-// behind all of them. So each connection keeps only as much in transit as the link carries in a short time, and the
-// rest waits in front of the tunnel.
+// All connections of a worker share the buffers of one ssh connection, which hold megabytes. A heartbeat would
+// have to wait behind all that data. So each connection keeps only as much data in transit as the link carries in
+// a short time. The rest waits before it enters the tunnel.
 const (
-	// maxQueueing is how much longer than its fastest round trip a connection's data may take.
+	// maxQueueing is the queueing delay that a connection allows on top of its fastest round trip.
 	maxQueueing = 500 * time.Millisecond
 	// minWindow and maxWindow bound a connection's bytes in transit.
 	minWindow, maxWindow = 16 << 10, 1 << 20
 	// maxWrite limits one write to ssh, in bytes.
 	maxWrite = 64 << 10
-	// pingsPerWindow is how many pings follow a window of data.
+	// pingsPerWindow is the number of pings that are sent for each window of data.
 	pingsPerWindow = 4
 )
 
-// paced is a connection whose writes wait until its earlier bytes have arrived. A ping shows that: it travels
-// behind them.
+// paced is a connection whose writes wait until earlier bytes have arrived. It detects their arrival with a ping,
+// which travels behind those bytes.
 type paced struct {
 	net.Conn
 	ping func() (time.Duration, error)
@@ -29,16 +29,17 @@ type paced struct {
 	mu      sync.Mutex
 	changed sync.Cond
 	window  int64         // the most bytes in transit
-	fastest time.Duration // of all round trips
-	// These count bytes: all that were written, those before the last ping, and those before the last answered one.
+	fastest time.Duration // the shortest round trip so far
+	// Byte counts: written in total, written before the last ping, and written before the last answered ping.
 	written, pinged, arrived int64
 }
 
-// pace paces a stream. Ping returns when the other end has answered, or the session has ended.
+// pace wraps a stream in a paced connection. The function ping must return when the other end has answered, or the
+// session has ended.
 func pace(stream net.Conn, ping func() (time.Duration, error)) *paced {
 	p := &paced{Conn: stream, ping: ping, window: 2 * minWindow, fastest: stuckAfter}
 	p.changed.L = &p.mu
-	p.sendPing() // it measures the round trip without data
+	p.sendPing() // measure the round trip before any data is sent
 	return p
 }
 
@@ -89,8 +90,9 @@ func (p *paced) sendPing() {
 	}()
 }
 
-// resize adapts the window after a round trip. It takes the peak of the bytes in transit, and the bytes confirmed.
-// A window that is in use doubles with each round trip, until the queue in front of the link is too long.
+// resize adapts the window after a round trip. inTransit is the peak number of bytes in transit, and gained is the
+// number of newly confirmed bytes. While the window is in use, it doubles with each round trip, until the queueing
+// delay exceeds maxQueueing.
 func (p *paced) resize(inTransit, gained int64, took time.Duration) {
 	p.fastest = min(p.fastest, took)
 	switch allowed := p.fastest + maxQueueing; {

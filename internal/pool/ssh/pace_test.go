@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// slowLink is a link with a buffer of any size.
+// slowLink is a slow link with an unlimited buffer.
 type slowLink struct {
 	net.Conn
 	roundTrip time.Duration

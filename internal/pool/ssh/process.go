@@ -27,7 +27,8 @@ var options = []string{
 	"-oControlMaster=no", // an existing master is used, but the user's other logins must not depend on this one
 }
 
-// remoteCommand means the same in every login shell. The script follows on standard input.
+// remoteCommand is the command that ssh runs on the host. Every login shell interprets it the same way. The script
+// follows on standard input.
 const remoteCommand = "exec /bin/sh"
 
 // process is a running ssh command.
@@ -48,8 +49,9 @@ func startProcess(ssh string, host Host, logger *slog.Logger) (*process, error) 
 	defer theirs.Close()
 	p.cmd = exec.Command(ssh, slices.Concat(options, host.destination(), []string{remoteCommand})...)
 	p.cmd.Stdin, p.cmd.Stdout, p.cmd.Stderr = theirs.from, theirs.to, p.stderr
-	// The ssh for a jump host doesn't inherit batch mode, but it can't ask without a terminal or a dialog. A session
-	// of its own also keeps Ctrl-C from ssh, so that the worker is stopped in order.
+	// Run ssh in its own session, without a terminal. The ssh for a jump host doesn't inherit batch mode, but
+	// can't prompt without a terminal or a dialog. Ctrl-C doesn't reach ssh either, so the worker can be stopped
+	// cleanly.
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	p.cmd.Env = append(os.Environ(), "SSH_ASKPASS_REQUIRE=never")
 	p.cmd.WaitDelay = time.Second // with ControlPersist, another process may keep standard error open
@@ -79,7 +81,8 @@ func (p *process) stop(hurry bool) error {
 	return nil
 }
 
-// advice says what to do if a host's last line has a symptom. HOST stands for ssh's arguments.
+// advice lists what to suggest if a host's last line of output contains a symptom. HOST stands for ssh's
+// arguments.
 var advice = []struct{ symptom, text string }{
 	{"Host key verification failed", "its key is unknown or has changed, so check it with: ssh HOST"},
 	{"Permission denied (", "a login must work without a prompt, so use ssh-add, or: ssh-copy-id HOST"},
@@ -112,7 +115,8 @@ func (p *process) reason(exit error) error {
 	return errors.New("ssh has ended without starting a worker: check that the account may run commands")
 }
 
-// maxLine limits a line of standard error, and maxReason the part that a user sees, in bytes.
+// maxLine limits a line of standard error, and maxReason limits the part of it that a user sees. Both are in
+// bytes.
 const maxLine, maxReason = 16 << 10, 600
 
 // stderr is ssh's standard error. It passes on the worker's log, and keeps the line that best explains an exit.
@@ -148,14 +152,14 @@ func (s *stderr) endLine() {
 		return
 	}
 	s.logger.Info("ssh says", "line", line)
-	// When a jump host or a proxy has said why it fails, ssh adds that the connection is closed.
+	// After a jump host or a proxy has printed its error, ssh adds a less useful line about the closed connection.
 	isSequel := strings.HasPrefix(line, "kex_exchange_identification:") || strings.Contains(line, "by UNKNOWN port") || line == "stdio forwarding failed"
 	if s.last == "" || !isSequel && !strings.HasPrefix(s.last, protocol.ErrorLabel) {
 		s.last = line
 	}
 }
 
-// relog logs a line again, and returns false if it is not from the worker's log.
+// relog passes a line of the worker's log to this process's logger. It returns false for any other line.
 func (s *stderr) relog(line []byte) bool {
 	var fields map[string]any
 	var level slog.Level
@@ -172,12 +176,12 @@ func (s *stderr) relog(line []byte) bool {
 	return true
 }
 
-// printable keeps a host from controlling the user's terminal.
+// printable sanitizes text from a host, so that the host can't control the user's terminal.
 func printable(text string) string {
 	return strings.Join(strings.FieldsFunc(strings.ToValidUTF8(text, ""), func(r rune) bool { return !unicode.IsPrint(r) }), " ")
 }
 
-// forget drops the lines of a login that has worked.
+// forget discards the lines that were printed during a successful login.
 func (s *stderr) forget() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

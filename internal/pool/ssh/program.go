@@ -31,7 +31,7 @@ type program struct {
 	system string // as `uname -sm` prints it
 
 	mu      sync.Mutex
-	gzipped weak.Pointer[bytes.Reader] // the hosts that receive the whole program at the same time share it
+	gzipped weak.Pointer[bytes.Reader] // shared by the hosts that receive the whole program at the same time
 }
 
 // systems has the output of `uname -sm` for each of Go's platforms.
@@ -61,11 +61,11 @@ func openProgram(path string) (*program, error) {
 	return p, nil
 }
 
-// headerBytes is the start of an executable, in which the linker puts the build's ID.
+// headerBytes is the length of an executable's header, in which the linker puts the build ID.
 const headerBytes = 64 << 10
 
-// identify sets the size and the checksum. Hashing takes up to a second, so the user's cache folder keeps the
-// last result, with the file's size, time and header.
+// identify sets the size and the checksum. Hashing takes up to a second, so the last checksum is cached in the
+// user's cache folder, keyed by the file's size, time and header.
 func (p *program) identify() error {
 	info, err := p.file.Stat()
 	if err != nil {
@@ -97,14 +97,14 @@ func (p *program) identify() error {
 	return err
 }
 
-// hash returns the checksum of the program's first bytes.
+// hash returns the checksum of the program's first length bytes.
 func (p *program) hash(length int64) (string, error) {
 	h := sha256.New()
 	_, err := io.Copy(h, io.NewSectionReader(p.file, 0, length))
 	return fmt.Sprintf("%x", h.Sum(nil)), err
 }
 
-// content returns the rest of the program after an offset. A first line gives the number of bytes that follow.
+// content returns the program from an offset to its end, preceded by a line with the number of bytes that follow.
 func (p *program) content(from int64, gzipped bool) (io.Reader, error) {
 	content := io.NewSectionReader(p.file, from, p.bytes-from)
 	if gzipped {
@@ -120,7 +120,7 @@ func (p *program) content(from int64, gzipped bool) (io.Reader, error) {
 // memberBytes is the part of the program that one core compresses at a time. A gzip file may have many members.
 const memberBytes = 4 << 20
 
-// compress returns the program from an offset on as a gzip file.
+// compress returns the program from an offset to its end, as a gzip file.
 func (p *program) compress(from int64) (*bytes.Reader, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -153,8 +153,8 @@ func (p *program) compress(from int64) (*bytes.Reader, error) {
 //go:embed start.sh
 var startScript string
 
-// script returns the input for a host's /bin/sh that runs the program with these arguments. The braces make
-// the shell read all of it before it runs any.
+// script returns the input for a host's /bin/sh that runs the program with these arguments. The script is in
+// braces, so the shell reads all of it before running any command.
 func (p *program) script(args []string) string {
 	return fmt.Sprintf("{\nset -- %s\nsystem=%s sum=%s size=%d marker=%s error_label=%s\n%s}\n",
 		quote(args...), quote(p.system), quote(p.sum), p.bytes, quote(marker), quote(protocol.ErrorLabel), startScript)

@@ -14,8 +14,9 @@ import (
 	"time"
 )
 
-// This file finds a host that sees another folder at a data root than the others, as when its disk is not
-// mounted. Before each start of a worker, the host looks for signs of this machine's folder.
+// This file detects a host that sees a different folder at a data root than the other hosts, for example because
+// its disk is not mounted. Before each start of a worker, the host looks for signs: names that this machine sees
+// in the folder.
 
 const (
 	// othersWithin is how long the first host that answers waits for the others.
@@ -24,7 +25,8 @@ const (
 	maxSigns, maxNames = 20, 1000
 )
 
-// lookScript prints the numbers of a sight for the folder $1 and the signs after it.
+// lookScript defines a shell function that takes a folder and a list of signs. The function prints the fields
+// found, names and sum of a sight.
 const lookScript = `look() (
 	cd "$1" && shift || exit
 	found=0; for sign; do [ -e "./$sign" ] && found=$((found + 1)); done
@@ -38,7 +40,7 @@ var errOtherFolder = errors.New("is the disk mounted on all of them?")
 type sight struct {
 	host         Host
 	signs, found int
-	marked       bool   // the sign was a new file, so finding it is proof
+	marked       bool   // the sign was a newly created file, so finding it proves that the folder is the same
 	names, sum   uint32 // the number and the checksum of the names in the folder
 }
 
@@ -75,13 +77,14 @@ func newRoots(config Config) *roots {
 	return r
 }
 
-// check fails with errOtherFolder if a host must not be used, and warns of hosts that it is not sure about. The
-// function ask runs setup in the host's shell, and returns the value of a word there.
+// check returns errOtherFolder if a host must not be used, and warns about doubtful hosts. The function ask runs
+// the commands in setup in the host's shell, and returns what word expands to there.
 func (r *roots) check(ctx context.Context, host Host, ask func(setup, word string) (string, error)) error {
 	if len(r.list) == 0 {
 		return nil
 	}
-	if _, err := ask(fmt.Sprintf(lookScript, maxNames), "ready"); err != nil { // no mark lies there during a login
+	// Wait for the login first, so that no mark file lies in a data root during a slow login.
+	if _, err := ask(fmt.Sprintf(lookScript, maxNames), "ready"); err != nil {
 		return err
 	}
 	seen, isProven := map[*root]sight{}, true
@@ -95,7 +98,7 @@ func (r *roots) check(ctx context.Context, host Host, ask func(setup, word strin
 			return err
 		}
 		s := sight{host: host, signs: len(signs), marked: mark != ""}
-		if _, err := fmt.Sscan(answer, &s.found, &s.names, &s.sum); err == nil { // a worker reports a missing folder itself
+		if _, err := fmt.Sscan(answer, &s.found, &s.names, &s.sum); err == nil { // if the folder is missing, the worker reports that itself
 			seen[root], isProven = s, isProven && s.isProof()
 		}
 	}
@@ -111,8 +114,9 @@ func (r *roots) check(ctx context.Context, host Host, ask func(setup, word strin
 	return r.judge(seen)
 }
 
-// signs returns names that this machine sees in the folder: a new file if it may write there, or else some
-// entries. The caller removes the file mark. No cache of a network file system knows that a new name is missing.
+// signs returns names that this machine sees in the folder. If it can, it creates a new file and returns its path
+// as mark, for the caller to remove. Otherwise it returns some existing entries. A new name is reliable because no
+// network file system can have cached it as missing.
 func (r *root) signs() (names []string, mark string) {
 	if !r.readOnly {
 		if file, err := os.CreateTemp(r.path, ".millrace-check-"); err == nil {
@@ -128,7 +132,7 @@ func (r *root) signs() (names []string, mark string) {
 	return names[:min(len(names), maxSigns)], ""
 }
 
-// answered records a host's sights. A host that has failed has none.
+// answered records what a host sees. For a host that has failed, seen is empty.
 func (r *roots) answered(host Host, seen map[*root]sight) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -137,9 +141,9 @@ func (r *roots) answered(host Host, seen map[*root]sight) {
 			root.witness = &s
 		}
 		if s.names >= maxNames {
-			s.sum = 0 // each host may have listed another part
+			s.sum = 0 // the list was cut off, and each host may have listed a different part
 		}
-		// Jobs add names, so only the first lists can be compared. An empty folder always counts.
+		// Jobs add files, so only each host's first listing is comparable. An empty listing is always recorded.
 		if i := slices.IndexFunc(root.sights, func(old sight) bool { return old.host == host }); i < 0 {
 			root.sights = append(root.sights, s)
 		} else if s.names == 0 {
@@ -151,7 +155,8 @@ func (r *roots) answered(host Host, seen map[*root]sight) {
 	}
 }
 
-// judge returns the error for a host with these sights, and warns once of each other host that differs.
+// judge returns an error if the host with these sights sees a wrong folder. Otherwise it warns, once per host,
+// about hosts whose listings differ.
 func (r *roots) judge(seen map[*root]sight) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -165,7 +170,7 @@ func (r *roots) judge(seen map[*root]sight) error {
 		usual := root.usual()
 		for _, s := range root.sights {
 			differs := s.sum != usual.sum && !s.isProof()
-			if root.refutes(s) { // it gets its own error, unless it was let in before the witness answered
+			if root.refutes(s) { // such a host gets an error instead, unless it was admitted before the witness answered
 				differs = r.admitted[s.host.Name]
 			}
 			if differs && !r.doubted[s.host.Name] {
@@ -181,12 +186,13 @@ func (r *roots) judge(seen map[*root]sight) error {
 	return nil
 }
 
-// refutes reports whether a host has found no sign, although another has found all of that kind.
+// refutes reports whether a host has found none of its signs, although the witness has found all of its own. A
+// missing mark file counts only if the witness has found a mark file.
 func (r *root) refutes(s sight) bool {
 	return r.witness != nil && s.signs > 0 && s.found == 0 && (r.witness.marked || !s.marked)
 }
 
-// usual returns the sight that is most likely right: the witness's, or else the most common one that has names.
+// usual returns the sight that is most likely right: the witness's sight, or else the most common non-empty sight.
 func (r *root) usual() sight {
 	votes := map[uint32]int{}
 	for _, s := range r.sights {

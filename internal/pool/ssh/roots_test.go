@@ -11,7 +11,8 @@ import (
 	"testing"
 )
 
-// Each machine's folder is given by its names. Machines with the same text share one folder.
+// In each case, a machine's folder is given as the list of names in it. Machines with the same list share one
+// folder.
 func TestHostsAreComparedAtTheirDataRoots(t *testing.T) {
 	for _, c := range []struct{ name, suffix, head, n1, n2, n3, refused, warned string }{
 		{"one disk", "", "a", "a", "a", "a", "", ""},

@@ -104,7 +104,7 @@ func TestFullConnectionBlocksNoOther(t *testing.T) {
 	bulk, err := dial(t.Context(), "")
 	check(t, err)
 	defer bulk.Close()
-	_, err = server.Accept() // and never read
+	_, err = server.Accept() // the server never reads this connection
 	check(t, err)
 	_, err = bulk.Write(make([]byte, 256<<10+1)) // more than a new stream's window
 	check(t, err)
@@ -121,15 +121,15 @@ func TestFullConnectionBlocksNoOther(t *testing.T) {
 	<-tunnel.Ended()
 }
 
-// localHost is a client whose ssh command runs a shell on this machine. Its program fails with its last
-// argument of Config.Args as the message.
+// localHost is a client whose ssh command runs a shell on this machine. Its program fails, and prints the last
+// element of Config.Args as its message.
 type localHost struct {
 	*client
-	folder string // of the versions
+	folder string // holds the copied versions of the program
 	copied int
 }
 
-// oddArgument must reach the program as it is.
+// oddArgument must reach the program unchanged.
 const oddArgument = `it's "$HOME" \ ! *`
 
 // newLocalHost makes a host whose login runs the given commands first.

@@ -17,7 +17,7 @@ import (
 // tunnelVariable is set by start.sh in the worker's environment.
 const tunnelVariable = "MILLRACE_OVER_SSH"
 
-// HasTunnel reports whether this package has started this process, and OpenTunnel has not been called yet.
+// HasTunnel reports whether this process was started by this package, and OpenTunnel has not been called yet.
 func HasTunnel() bool { return os.Getenv(tunnelVariable) != "" }
 
 // LocalHost returns the IP address at which ssh has reached this machine, or "" if sshd doesn't say.
@@ -30,8 +30,8 @@ func LocalHost() string {
 	return server
 }
 
-// When its tunnel ends, a worker gives its programs ProgramGrace from SIGTERM to SIGKILL. Its supervisor kills
-// all that remains after KillAfter.
+// When the tunnel ends, a worker sends SIGTERM to its programs, and SIGKILL after ProgramGrace. After KillAfter,
+// the supervisor kills all remaining processes.
 const ProgramGrace, KillAfter = 2 * time.Second, 3 * time.Second
 
 // Tunnel is the worker's end of ssh's standard streams. The supervisor holds it, so that it outlasts a crash of
@@ -74,7 +74,8 @@ func OpenTunnel() (*Tunnel, error) {
 	return t, nil
 }
 
-// takeOver moves a standard stream to a file that no child inherits, and whose Close interrupts its users.
+// takeOver moves a standard stream to a new file that children don't inherit. Closing that file interrupts blocked
+// reads and writes.
 func takeOver(standard int) (*os.File, error) {
 	null, err := os.OpenFile(os.DevNull, os.O_RDWR, 0)
 	if err != nil {
@@ -92,7 +93,7 @@ func takeOver(standard int) (*os.File, error) {
 // Ended is closed when the input has ended, or has fallen silent.
 func (t *Tunnel) Ended() <-chan struct{} { return t.session.CloseChan() }
 
-// relay gives each socket from the child a stream. It runs until the process exits.
+// relay connects each socket from the child to a new stream. It runs until the process exits.
 func (t *Tunnel) relay() {
 	defer t.session.Close()
 	for {

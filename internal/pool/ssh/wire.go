@@ -13,12 +13,13 @@ import (
 	"github.com/hashicorp/yamux"
 )
 
-// The host speaks first, in lines that begin with marker. Other lines come from the login shell's files.
+// During startup, the host sends lines that begin with marker, and this machine replies. Lines without the
+// marker come from the login shell's startup files.
 //
-//	missing       start.sh lacks the program. An empty line answers when it is this host's turn.
-//	send gzip N   The host has the first N bytes. A line with a size answers, and then the compressed rest.
+//	missing       start.sh lacks the program. The reply is an empty line, when it is this host's turn.
+//	send gzip N   The host has the first N bytes. The reply is a line with a size, and the compressed rest.
 //	send plain N  The same without compression, for a host without gzip.
-//	worker        The worker runs. Its token answers, which may be empty.
+//	worker        The worker runs. The reply is its token, which may be empty.
 //
 // From then on the streams carry a yamux session. The worker opens a stream for each connection.
 const marker = "millrace-ssh: "
@@ -38,7 +39,7 @@ func sessionConfig() *yamux.Config {
 	return c
 }
 
-// watched are pipes whose reads fail with os.ErrDeadlineExceeded when the other end is silent.
+// watched wraps pipes so that reads fail with os.ErrDeadlineExceeded when the other end is silent.
 type watched struct{ pipes }
 
 func (w watched) Read(b []byte) (int, error) {
@@ -46,7 +47,7 @@ func (w watched) Read(b []byte) (int, error) {
 	return w.pipes.Read(b)
 }
 
-// pipes joins two pipes to a connection.
+// pipes combines two pipes into one connection.
 type pipes struct{ from, to *os.File }
 
 func (p pipes) Read(b []byte) (int, error)  { return p.from.Read(b) }
@@ -77,7 +78,7 @@ func (c conn) Close() error {
 func splice(a, b net.Conn) {
 	ended := make(chan struct{}, 2)
 	pass := func(to, from net.Conn) {
-		_, _ = io.Copy(to, from) // the users of the connections see that they end
+		_, _ = io.Copy(to, from) // on an error, both ends see their connection close
 		ended <- struct{}{}
 	}
 	go pass(a, b)
@@ -88,7 +89,7 @@ func splice(a, b net.Conn) {
 	<-ended
 }
 
-// writeToken writes a token after its length.
+// writeToken writes a token, prefixed with its length.
 func writeToken(to io.Writer, token string) error {
 	if len(token) > math.MaxUint16 {
 		return fmt.Errorf("a token of %d bytes is too long", len(token))

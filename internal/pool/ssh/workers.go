@@ -28,7 +28,7 @@ type Config struct {
 // State is what a host is doing.
 type State int
 
-// The states of a host. One that is Failed or Lost is tried again after a pause.
+// The states of a host. A host that is Failed or Lost is tried again after a pause.
 const (
 	Copying State = iota + 1 // it receives the program
 	Ready                    // its worker has made a connection
@@ -73,8 +73,8 @@ func (f *failures) add(lived time.Duration) time.Duration {
 	return min(firstPause<<min(*f-1, 16), longestPause)
 }
 
-// maxFailures is how often a host that has worked may fail before a job stops waiting for it. The pauses in
-// between take half a minute.
+// maxFailures is how often a previously working host may fail before a job stops waiting for it. The pauses
+// between these tries add up to half a minute.
 const maxFailures = 6
 
 // Workers keeps a worker on each host. It is a net.Listener for their connections, which have no TLS: ssh has
@@ -138,7 +138,7 @@ func (w *Workers) keepHost(index int, host Host, run runFunc) {
 	}
 }
 
-// setUnusable records a host's error, and gives up when every host has one.
+// setUnusable records a host's error, and gives up when all hosts have failed.
 func (w *Workers) setUnusable(index int, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -178,8 +178,9 @@ func (w *Workers) Wait(ctx context.Context) error {
 	}
 }
 
-// Accept returns a worker's next connection; its RemoteAddr is the host's name. When no host can be used, at
-// the start or later, the error names each host with its reason. After Close it is net.ErrClosed.
+// Accept returns a worker's next connection, whose RemoteAddr is the host's name. If no host can be used, at the
+// start or later, Accept returns an error that lists each host with its reason. After Close, it returns
+// net.ErrClosed.
 func (w *Workers) Accept() (net.Conn, error) {
 	select {
 	case conn := <-w.conns:

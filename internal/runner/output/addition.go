@@ -18,9 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// An incremental job replaces its output file by a longer one, and then commits its bookmark with a receipt for that
-// file. Between the two steps, an undo file lies beside the output. After a crash, it tells the next run which part of
-// the output counts. Any other file that doesn't match the receipt is the user's, and is refused.
+// An incremental job first replaces its output file with a longer file. It then commits its bookmark with a
+// receipt for the new file. Between the two steps, an undo file exists next to the output. After a crash, the undo
+// file tells the next run which part of the output was committed. If the output doesn't match the receipt and has
+// no undo file, the job assumes that it is the user's own file, and refuses it.
 
 // receipt describes a version of an output file. It is zero for a missing file.
 type receipt struct {
@@ -42,16 +43,17 @@ type addition struct {
 	startsOver bool
 
 	committed receipt // from the bookmark
-	found     string  // the sum of the file that the draft replaces
-	kept      receipt // the start of that file, with which the draft begins
+	found     string  // the checksum of the file that the draft replaces
+	kept      receipt // the part of that file that is copied to the start of the draft
 	written   receipt
 	sum       hash.Hash
 
 	header []byte // the result's CSV header so far; nil once it is complete, or if there is none
 }
 
-// Continue prepares the output for the result of an incremental job, which is planned. The result follows the
-// rows of earlier runs, or replaces their totals. A Writer from New refuses a result that belongs in a file.
+// Continue prepares the output for the result of an incremental job, after the job has been planned. The result is
+// appended to the rows of earlier runs, or replaces their totals. A Writer from New refuses a result that must go
+// to a file.
 func (w *Writer) Continue(b *pb.JobBookmark) error {
 	if w.file == nil {
 		if len(b.GetReceipt()) > 0 && !b.GetStartsOver() {
@@ -84,7 +86,8 @@ func (w *Writer) Continue(b *pb.JobBookmark) error {
 	return a.truncate()
 }
 
-// Confirm passes the receipt for a committed output to a function that commits the job's bookmark.
+// Confirm calls commit with the receipt of the committed output file. That function must commit the job's
+// bookmark. Confirm then removes the undo files.
 func (w *Writer) Confirm(commit func(receipt []byte) error) error {
 	if w.file == nil {
 		return commit(nil)
@@ -118,7 +121,8 @@ func (a *addition) findKept() (err error) {
 	return json.NewDecoder(io.LimitReader(undo, maxUndoBytes)).Decode(&a.kept)
 }
 
-// currentSum returns the sum of the output file. It is "" if the file is missing or empty, or may be overwritten.
+// currentSum returns the checksum of the output file. It returns "" if the file is missing or empty, or may be
+// overwritten.
 func (a *addition) currentSum() (string, error) {
 	if a.startsOver {
 		return "", nil

@@ -32,7 +32,7 @@ func TestOnlyConfirmedRowsStayInAFile(t *testing.T) {
 	var last []byte
 	for _, run := range []struct {
 		result       string
-		totals, dies bool // it dies between the commits of its file and its bookmark
+		totals, dies bool // dies: the run dies between committing its file and its bookmark
 		want         string
 	}{
 		{"x", false, true, "x"}, {"a", false, false, "a"},

@@ -30,14 +30,14 @@ type file struct {
 	saved      *pb.SavedOutput // nil until commit
 }
 
-// draft holds a file's bytes out of sight until the result is complete.
+// draft holds a file's bytes, invisible to readers, until the result is complete.
 type draft interface {
 	io.Writer
 	// truncate discards the bytes.
 	truncate() error
 	// commit makes the file appear, and returns its size in bytes.
 	commit() (int64, error)
-	// close removes whatever is temporary.
+	// close removes any temporary files.
 	close()
 
 	// These methods take the name of a file in the output's folder. For open, "" is the output itself.
@@ -75,10 +75,10 @@ func Create(ctx context.Context, path string, overwrite bool) (_ *Writer, err er
 	return &Writer{to: f, file: f}, nil
 }
 
-// checkUnmanaged refuses a file in another system's table.
+// checkUnmanaged refuses a path inside a table that another system manages.
 func checkUnmanaged(ctx context.Context, path string) error {
 	if location.Of(path).IsWeb() {
-		return nil // createObject refuses it
+		return nil // createObject reports the error
 	}
 	err := source.CheckUnmanaged(ctx, nil, location.Dir(path))
 	if failed, ok := errors.AsType[*processor.Failure](err); ok {

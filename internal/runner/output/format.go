@@ -27,7 +27,7 @@ const (
 // Formats lists all values of Writer.Format.
 func Formats() []string { return append(formats.Names(formats.Writable), Table) }
 
-// FolderFormats lists the further values that Prepare accepts, such as csv.gz.
+// FolderFormats lists the additional formats that Prepare accepts for a folder, such as csv.gz.
 func FolderFormats() (names []string) {
 	for _, name := range formats.Names(func(r *formats.Row) bool { return r.WritesCompressed }) {
 		names = append(names, name+".gz", name+".zst")
@@ -98,18 +98,20 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	}
 	SetJobFormat(spec, w.formatToProduce(last))
 	if spec.Sink.Format != pb.Format_FORMAT_PARQUET {
-		spec.Sink.Parquet = nil // the client applies them
+		spec.Sink.Parquet = nil // the client applies these options
 	}
 	return nil
 }
 
-// leavesFormatToJob reports whether only the file's name asks for CSV or JSON, which the program may already print.
+// leavesFormatToJob reports whether the job ends in a program, and only the output file's name asks for CSV or
+// JSON. The program may already print that format.
 func (w *Writer) leavesFormatToJob(spec *pb.JobSpec, last *pb.Stage) bool {
 	isChosen := w.Format != "" || spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED
 	return last.GetCommand() != "" && !isChosen && formats.Of(source.FormatCalled(w.file.path)).Types == formats.Guessed
 }
 
-// takeCompression moves the suffix of a format such as csv.gz to the job's folder, which may be nil.
+// takeCompression removes the compression suffix from a format such as csv.gz, and sets that compression in files,
+// which may be nil.
 func (w *Writer) takeCompression(files *pb.FileSink) error {
 	compression, plain := jobspec.CompressionOf(w.Format)
 	name := files.GetName()

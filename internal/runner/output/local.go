@@ -41,7 +41,7 @@ func createLocal(path string, overwrite bool) (*localFile, error) {
 	if err := f.createTemp(old); err != nil {
 		return nil, fmt.Errorf("can't create a file in the folder %s: %w", filepath.Dir(f.target), cmp.Or(errors.Unwrap(err), err))
 	}
-	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(f.target) { // a job may go on in another directory
+	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(f.target) { // a continued job may change the working directory
 		f.target, f.tempPath = workDir+"/"+f.target, workDir+"/"+f.tempPath
 	}
 	return f, nil
@@ -116,7 +116,7 @@ func (f *localFile) truncate() error {
 	return errors.Join(seekErr, f.temp.Truncate(0))
 }
 
-// beside returns the path of a file in the target's folder, or the target for "".
+// beside returns the path of a file in the target's folder. If name is "", it returns the target.
 func (f *localFile) beside(name string) string {
 	folder, own := filepath.Split(f.target)
 	return folder + cmp.Or(name, own)

@@ -22,8 +22,8 @@ import (
 // cleanupTime limits the wait for the removal of a temporary object.
 const cleanupTime = 10 * time.Second
 
-// object is a draft in a bucket. It is uploaded while the job runs. Only a copy can replace an object, so
-// --overwrite uploads to a temporary key.
+// object is a draft in a bucket. It is uploaded while the job runs. An existing object can only be replaced by a
+// copy, so with --overwrite the upload goes to a temporary key.
 type object struct {
 	ctx      context.Context
 	url      string
@@ -81,13 +81,13 @@ func (o *object) commit() (int64, error) {
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(o.ctx), cleanupTime)
 	defer cancel()
-	_ = o.bucket.Delete(ctx, o.uploaded.Key) // readers skip a hidden object
+	_ = o.bucket.Delete(ctx, o.uploaded.Key) // a leftover is harmless: readers skip hidden objects
 	return o.uploaded.Size, err
 }
 
 func (o *object) close() { o.upload.Abort() }
 
-// beside returns the key of an object in the output's folder, or the output's for "".
+// beside returns the key of an object in the output's folder. If name is "", it returns the output's key.
 func (o *object) beside(name string) string {
 	folder, own := path.Split(o.key)
 	return folder + cmp.Or(name, own)
@@ -106,4 +106,5 @@ func (o *object) put(name string, content []byte) error {
 	return o.bucket.Create(o.ctx, o.beside(name), bytes.NewReader(content))
 }
 
-func (o *object) remove(name string) { _ = o.bucket.Delete(o.ctx, o.beside(name)) } // readers skip a hidden object
+// remove ignores errors, because readers skip hidden objects.
+func (o *object) remove(name string) { _ = o.bucket.Delete(o.ctx, o.beside(name)) }

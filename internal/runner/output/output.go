@@ -44,7 +44,7 @@ type Writer struct {
 
 // Dialect says how CSV is written.
 type Dialect struct {
-	// Delimiter is 0 for the one that the file's name implies.
+	// Delimiter separates the fields. If it is 0, the file's name determines the delimiter.
 	Delimiter byte
 	NoHeader  bool
 }
@@ -65,7 +65,7 @@ func (w *Writer) Describe() *recordpb.Output {
 	return o
 }
 
-// Restore takes the settings of Describe, in place of Prepare.
+// Restore applies the settings that Describe has returned. Call it instead of Prepare.
 func (w *Writer) Restore(o *recordpb.Output) {
 	w.Format, w.CSV, w.parquet = o.GetFormat(), Dialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}, o.GetParquet()
 }

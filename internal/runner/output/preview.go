@@ -20,8 +20,8 @@ import (
 // The limits of a Preview.
 const previewRows, previewBytes, previewValueBytes = 100, 256 << 10, 1 << 10
 
-// Preview keeps the first rows that pass through a Writer. It can be read meanwhile. A nil Preview keeps
-// nothing.
+// Preview keeps the first rows that pass through a Writer. It can be read while the Writer is in use. A nil
+// Preview keeps nothing.
 type Preview struct {
 	mu sync.Mutex
 	previewed
@@ -136,7 +136,7 @@ func (p *Preview) Rows() Rows {
 	} else {
 		rows.Values = firstLines(text)
 	}
-	// The last row is one too many, or it was cut short.
+	// Drop the last row, which is either beyond the limit or truncated.
 	if rows.More = p.full || len(rows.Values) > previewRows; rows.More && len(rows.Values) > 1 {
 		rows.Values = rows.Values[:len(rows.Values)-1]
 	}

@@ -55,7 +55,7 @@ func (k *errorKeeper) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// tableDelay is how long a table gathers rows before it draws any, so that its columns fit them.
+// tableDelay is how long a table collects rows before it draws any, so that it can choose column widths that fit.
 const tableDelay = 2 * time.Second
 
 // flush writes the rows so far, unless they go to a file that appears only at the end.

@@ -25,7 +25,7 @@ import (
 const (
 	blockFiles = 512
 	entryBytes = 8 + sha256.Size
-	// maxBlockBytes fits a block whose paths and names all have 4,096 bytes.
+	// maxBlockBytes is large enough for a block whose paths and names all have 4,096 bytes.
 	maxBlockBytes = 8 << 20
 )
 

@@ -66,8 +66,8 @@ func (r *Reader) From(ctx context.Context, list *workpb.FileList, first int64) i
 	}
 }
 
-// Splits yields all splits of a batch, with their fragments. Ends has the batch's first and last
-// split, or its only one. An error ends the sequence.
+// Splits yields all splits of a batch, with their fragments. The parameter ends holds the batch's first and last
+// split, or its only split. An error ends the sequence.
 func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*workpb.Split) iter.Seq2[*workpb.Split, error] {
 	return func(yield func(*workpb.Split, error) bool) {
 		first, last := ends[0], ends[len(ends)-1]
@@ -93,11 +93,11 @@ func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*work
 	}
 }
 
-// Verify checks a list that no plan names against its own index, and returns a store.Damage if they
-// differ.
+// Verify checks a list against its own index, without the hash from a plan. It returns a store.Damage if they
+// don't match.
 func Verify(ctx context.Context, s store.Store, object store.Object) error {
-	var index []byte                // it ends with the entry of the block that ends the object
-	most := indexBytes(object.Size) // a file takes at least one byte
+	var index []byte                // its last entry is the block that ends at the object's size
+	most := indexBytes(object.Size) // an upper bound, as each file takes at least one byte
 	_, err := store.ReadIntact(ctx, s, object.Name, 0, most, func(start []byte) bool {
 		for end := entryBytes; end <= len(start); end += entryBytes {
 			if index = start[:end]; binary.BigEndian.Uint64(index[end-entryBytes:]) == uint64(object.Size) {
@@ -149,7 +149,7 @@ func (r *Reader) read(ctx context.Context, p part) ([]byte, error) {
 	return data, nil
 }
 
-// keep caches a part. Random other parts make room for it.
+// keep caches a part. It evicts random other parts to make room.
 func (r *Reader) keep(p part, data []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

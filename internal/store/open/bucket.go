@@ -19,8 +19,8 @@ type inBucket struct{ bucket bucket.Bucket }
 // CrossesNetwork is always true. See store.CrossesNetwork.
 func (inBucket) CrossesNetwork() bool { return true }
 
-// storeError translates an error. It keeps only the text of a *bucket.Error, which a worker would take for
-// a failure of the job's input or output.
+// storeError translates a bucket's error. It keeps only the text of a *bucket.Error, because a worker would take
+// that type for a failure of the job's input or output.
 func storeError(action, name string, err error) error {
 	failed, ok := errors.AsType[*bucket.Error](err)
 	switch {
@@ -44,7 +44,7 @@ func (s inBucket) Create(ctx context.Context, name string, content io.Reader) er
 	}
 	source := &watchedContent{Reader: content}
 	err := s.bucket.Create(ctx, name, source)
-	if err != nil && source.err != nil { // it may come from a job's bucket, and keeps its meaning
+	if err != nil && source.err != nil { // keep the reader's error intact: it may come from a job's bucket
 		return fmt.Errorf("create %s: %w", name, source.err)
 	}
 	return storeError("create", name, err)

@@ -53,8 +53,8 @@ func (d disk) cutPower() {
 	}
 }
 
-// restart mounts a copy of the image. A mount namespace that another process made in the
-// meantime keeps the failed file system alive, and mounting the same image would return it.
+// restart mounts a copy of the image. It can't mount the same image: if another process has created a mount
+// namespace in the meantime, the failed file system is still alive, and the mount would return it.
 func (d disk) restart() {
 	if err := unix.Unmount(d.path, 0); err != nil {
 		d.t.Fatal(err)

@@ -23,7 +23,7 @@ const (
 	HeaderBytes = 16
 	// MaxFrame is the maximum length of a frame, in bytes.
 	MaxFrame = 1<<31 - 1
-	// pieceBytes limits what a reader holds to verify and decompress a frame.
+	// pieceBytes limits the memory that a reader needs to verify and decompress a frame.
 	pieceBytes = 64 << 10
 )
 
@@ -69,7 +69,8 @@ func headerIntact(b []byte) bool { return checksum(b[:12]) == binary.BigEndian.U
 
 func (h header) bodyIntact(b []byte) bool { return checksum(b) == h.bodySum }
 
-// parseHeader decodes an intact header. Owed is how many bytes the frame before it still lacks.
+// parseHeader decodes a header whose checksum is valid. The parameter owed is the number of bytes that are still
+// missing from the current frame.
 func parseHeader(b []byte, owed int) (header, error) {
 	left := binary.BigEndian.Uint32(b)
 	h := header{int(left), codec(b[4]), int(binary.BigEndian.Uint32(b[4:]) & (1<<24 - 1)), binary.BigEndian.Uint32(b[8:])}

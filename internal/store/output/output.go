@@ -70,8 +70,8 @@ func BatchPrefix(job uint64) string { return JobPrefix(job) + "stage-" }
 // programs.
 func LogPrefix(job uint64) string { return JobPrefix(job) + "log/" }
 
-// LogName returns the name of one such object. The names sort by time, and the unique suffix
-// prevents collisions.
+// LogName returns the name of an object under LogPrefix. The names sort by time, and the unique suffix prevents
+// collisions.
 func LogName(job uint64, at time.Time, unique string) string {
 	return fmt.Sprintf("%s%020d-%s", LogPrefix(job), at.UnixNano(), unique)
 }
@@ -94,7 +94,8 @@ func FileListName(r *pb.Range, f *workpb.Fence) string {
 	return FileListPrefix(r.GetJob()) + path.Base(Name(r, f))
 }
 
-// OverflowName returns the name of the object with the large fields of a message. Sum is their hash.
+// OverflowName returns the name of the object that holds the large fields of a message. The parameter sum is the
+// hash of these fields.
 func OverflowName(prefix string, sum []byte) string {
 	return prefix + "overflow-" + hex.EncodeToString(sum)
 }

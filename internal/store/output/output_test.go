@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// readAll returns the frames before the first error, with an empty one after each output. It reads
-// step bytes at a time.
+// readAll returns the frames before the first error, with an empty frame after each output. It reads step bytes at
+// a time.
 func readAll(r *Reader, step int) (frames [][]byte, _ error) {
 	for buffer := make([]byte, step); ; {
 		if _, err := r.Frame(); err == io.EOF {
@@ -87,7 +87,8 @@ func TestOnlySmallerPiecesAreCompressed(t *testing.T) {
 	}
 }
 
-// Hashes have no repeats, but only 16 different bytes. A little noise doesn't end the compression.
+// Hexadecimal hashes have no repeats, but use only 16 different bytes. An incompressible piece before them must
+// not turn compression off.
 func TestHashesShrinkByHalf(t *testing.T) {
 	hashes := hex.AppendEncode(nil, noise(4*pieceBytes))
 	if n := len(encode(t, true, [][]byte{noise(pieceBytes), hashes})) - pieceBytes; n > len(hashes)*55/100 {
@@ -119,7 +120,7 @@ func BenchmarkCompress(b *testing.B) {
 	}
 }
 
-// Stored outputs outlive the program that wrote them.
+// The format must not change, because stored outputs outlive the program that wrote them.
 func TestFormatIsStable(t *testing.T) {
 	const want = "\x00\x00\x00\x09\x00\x00\x00\x09\xe3\x06\x92\x83\x75\x0e\xfb\xd8123456789" +
 		"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x2b\x60\xb5\x5d"
@@ -183,7 +184,7 @@ func TestBrokenConnectionIsNoDamage(t *testing.T) {
 	}
 }
 
-// piece returns a piece with fitting checksums.
+// piece returns a piece with valid checksums.
 func piece(left int, c codec, body []byte) []byte {
 	b := make([]byte, HeaderBytes)
 	header{left, c, len(body), checksum(body)}.put(b)
@@ -217,7 +218,7 @@ func TestUploadsAreFramed(t *testing.T) {
 	}
 }
 
-// FuzzReader reads any bytes, and a forged piece that passes the checksums.
+// FuzzReader reads arbitrary bytes, and a forged piece that passes the checksums.
 func FuzzReader(f *testing.F) {
 	f.Add(Single([]byte("abc")), uint32(3), byte(codecRaw))
 	f.Add(encode(f, true, [][]byte{text(pieceBytes + 600), nil}), uint32(MaxFrame), byte(codecZstd))

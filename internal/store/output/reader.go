@@ -14,9 +14,10 @@ import (
 )
 
 const (
-	// readBuffer serves headers and small frames. It is small, so that most of a piece bypasses it.
+	// readBuffer is the size of the buffer for headers and small frames. It is small, so that most of a piece
+	// bypasses it.
 	readBuffer = 8 << 10
-	// trustedBytes is the most that a header alone can make a reader allocate.
+	// trustedBytes limits the memory that a reader allocates based on a header alone.
 	trustedBytes = 16 << 20
 )
 
@@ -29,14 +30,14 @@ type Reader struct {
 	object string // empty for an inline output
 	from   io.Reader
 	closer io.Closer // nil if the caller owns from
-	offset int64     // of from's next byte, in the object
+	offset int64     // the offset in the object of the next byte in r.from
 	err    error
 
 	inside  bool   // the current output has not ended
 	left    int    // bytes of the current frame that aren't loaded yet
-	next    header // of the piece to load; valid if headed
+	next    header // the header of the next piece to load; valid if headed is true
 	headed  bool
-	unread  []byte // verified bytes of the current frame, in content
+	unread  []byte // verified bytes of the current frame; a slice of content
 	content []byte // a piece that didn't fit into the caller's buffer
 	body    []byte // a compressed piece
 	head    [HeaderBytes]byte
@@ -160,7 +161,7 @@ func (r *Reader) loadUnread() error {
 	return r.load(r.content)
 }
 
-// load reads the content of the frame's next piece into p, which has its size.
+// load reads the content of the frame's next piece into p, which must have exactly that size.
 func (r *Reader) load(p []byte) error {
 	if !r.headed {
 		if err := r.readHeader(); err != nil {
@@ -180,7 +181,7 @@ func (r *Reader) load(p []byte) error {
 		return r.Damaged("a frame can't be decompressed")
 	case len(content) != len(p):
 		return r.Damaged("a compressed frame has an invalid length")
-	case &content[0] != &p[0]: // the decoder wanted spare capacity
+	case &content[0] != &p[0]: // the decoder allocated a larger buffer
 		copy(p, content)
 	}
 	return nil
@@ -227,8 +228,8 @@ func (j joined) Read(p []byte) (int, error) {
 	}
 }
 
-// OwnFrame is Frame for a Reader of exactly one output. At the output's end, it checks that nothing
-// follows and returns io.EOF.
+// OwnFrame is like Frame, for a Reader of exactly one output. At the output's end, it checks that nothing follows
+// and returns io.EOF.
 func (r *Reader) OwnFrame() (int64, error) {
 	if r.err != nil {
 		return 0, r.err

@@ -58,8 +58,8 @@ type framer struct {
 	file   io.Reader
 	plain  bytes.Buffer
 	framed []byte
-	unread []byte // the end of framed
-	ended  bool   // framed has the empty frame
+	unread []byte // the unread end of framed
+	ended  bool   // framed contains the final empty frame
 }
 
 // Read reads one frame from the file at a time.

@@ -12,23 +12,24 @@ const (
 	minCompressBytes = 512
 )
 
-// Writer writes frames. Without To, it keeps them all.
+// Writer writes frames. If To is nil, it keeps all frames in its buffer.
 type Writer struct {
 	// To gets the frames, in writes of FlushBytes or a little more.
 	To io.Writer
 	// Compress stores each piece compressed if that makes it smaller.
 	Compress bool
 
-	buffer    []byte // bytes that To doesn't have yet
+	buffer    []byte // bytes not yet written to To
 	flushed   int64
 	open      int    // the size of the unfinished piece that ends the buffer, with its header; or 0
 	scratch   []byte // for compression
-	rawPieces int    // how many of the next pieces are not worth an attempt to compress them
-	pause     int    // rawPieces after the next futile attempt
+	rawPieces int    // how many of the next pieces to store without trying to compress them
+	pause     int    // the value for rawPieces after the next futile attempt
 }
 
-// maxPause is the most pieces that stay raw after a futile attempt: one that saved less than an eighth, as with
-// pictures and floats. The pause doubles with each such attempt in a row.
+// maxPause is the maximum number of pieces that stay uncompressed after a futile attempt at compression. An
+// attempt is futile if it saves less than an eighth, as with pictures and floats. The pause doubles with each
+// futile attempt in a row.
 const maxPause = 31
 
 // Append appends one uncompressed frame with the concatenated parts to b. An empty frame ends the
@@ -54,7 +55,7 @@ func (w *Writer) Frame(parts ...[]byte) error {
 		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", left, MaxFrame)
 	}
 	if w.open > 0 {
-		w.finishPiece(w.open - HeaderBytes) // the last frame of Write
+		w.finishPiece(w.open - HeaderBytes) // finish the frame that an earlier Write left open
 	}
 	for _, p := range parts {
 		for len(p) > 0 {
@@ -72,7 +73,7 @@ func (w *Writer) Frame(parts ...[]byte) error {
 	return w.flushIfDue()
 }
 
-// Write writes bytes for which the frames' bounds don't matter. Each frame is one piece.
+// Write writes bytes whose frame boundaries don't matter. It puts each piece into a frame of its own.
 func (w *Writer) Write(p []byte) (int, error) {
 	for rest := p; len(rest) > 0; {
 		if rest = w.fill(rest); w.full() {
@@ -97,7 +98,7 @@ func (w *Writer) fill(p []byte) []byte {
 
 func (w *Writer) full() bool { return w.open == HeaderBytes+pieceBytes }
 
-// finishPiece finishes the open piece. Left is the size of the frame from this piece to its end.
+// finishPiece finishes the open piece. The parameter left is the size of the frame from this piece to its end.
 func (w *Writer) finishPiece(left int) {
 	start := len(w.buffer) - w.open
 	h, body := header{left: left}, w.buffer[start+HeaderBytes:]
@@ -139,5 +140,5 @@ func (w *Writer) Flush() error {
 // Size returns the stored size of everything that was written, in bytes.
 func (w *Writer) Size() int64 { return w.flushed + int64(len(w.buffer)) }
 
-// Buffered returns the bytes that To doesn't have yet.
+// Buffered returns the bytes that have not been written to To yet.
 func (w *Writer) Buffered() []byte { return w.buffer }

@@ -7,8 +7,8 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// Zstandard's fastest level is slower than S2 or LZ4, but it also codes single bytes. That halves digits and hashes,
-// which those leave as they are.
+// encoders is a pool of Zstandard encoders. Even its fastest level is slower than S2 or LZ4, but Zstandard also
+// entropy-codes single bytes. That halves the size of digits and hashes, which S2 and LZ4 don't compress.
 var encoders = sync.Pool{New: func() any {
 	return must(zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithAllLitEntropyCompression(true),
 		zstd.WithEncoderConcurrency(1), zstd.WithWindowSize(pieceBytes), zstd.WithEncoderCRC(false)))

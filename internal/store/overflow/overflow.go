@@ -35,8 +35,8 @@ func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (
 // cacheBytes limits the encoded size of a Reader's cache. The latest object is always kept.
 const cacheBytes = 16 << 20
 
-// Reader completes messages, and caches the decoded objects. Completed messages share their fields
-// with the cache, so they must not be changed. A Reader is safe for concurrent use.
+// Reader restores the overflowed fields of messages, and caches the decoded objects. Restored messages share their
+// fields with the cache, so they must not be changed. A Reader is safe for concurrent use.
 type Reader struct {
 	store store.Store
 
@@ -142,7 +142,7 @@ func Verify(ctx context.Context, from store.Store, object store.Object) error {
 	return err
 }
 
-// entry returns an object's place in the cache. Random other objects make room for a new one.
+// entry returns an object's cache entry. It evicts random other entries to make room for a new one.
 func (r *Reader) entry(o *workpb.Overflow) *entry {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -205,7 +205,7 @@ func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
 	return nil
 }
 
-// List implements Store for the folder of a bookmark. The objects have only their names.
+// List implements Store, but only for the folder of a bookmark. Only the names of the objects are set.
 func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		request := &workpb.ListObjectsRequest{Prefix: prefix, After: after, Lease: LeaseOf(ctx)}
@@ -235,7 +235,7 @@ func (c *Client) Delete(ctx context.Context, name string) error {
 	}))
 }
 
-// CheckReader asks the coordinator whether a worker may read an output from this one.
+// CheckReader asks the coordinator whether another worker may read an output from this worker.
 func (c *Client) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	return c.retry(ctx, func(client workpb.StoreServiceClient) error {
 		_, err := client.CheckReader(ctx, r, grpc.WaitForReady(true))

@@ -92,7 +92,7 @@ func TestCreateReadAndDelete(t *testing.T) {
 	}
 }
 
-// The log is in the same store as the outputs.
+// Workers must not reach the log, which is in the same store as the outputs.
 func TestOnlyJobObjectsAreAccessible(t *testing.T) {
 	m := store.NewMemory()
 	if err := m.Create(t.Context(), "log/1", strings.NewReader("fact")); err != nil {

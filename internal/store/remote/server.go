@@ -73,7 +73,7 @@ type service struct {
 	checkReader CheckReader
 }
 
-// CheckReader answers a holder.
+// CheckReader tells a holder whether a worker may read one of its outputs.
 func (s *service) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) (*workpb.CheckReaderResponse, error) {
 	if len(r.GetName()) > maxNameBytes || output.JobOf(r.GetName()) == 0 {
 		return nil, rpc.Errorf(api.Forbidden, "%s is not the name of an output", protocol.Clip(r.GetName(), maxNameBytes))
@@ -201,7 +201,7 @@ func rpcError(err error) error {
 		return nil
 	case errors.Is(err, store.ErrExists):
 		return status.Error(codes.AlreadyExists, err.Error())
-	case isFull: // ResourceExhausted would mean a limit on calls
+	case isFull: // not ResourceExhausted, which here means a limit on calls
 		return status.Error(codes.OutOfRange, full.Reason)
 	case errors.Is(err, store.ErrMissing):
 		return status.Error(codes.NotFound, err.Error())

@@ -89,7 +89,7 @@ func newTarget(t *testing.T, w walls) *target {
 	}}
 }
 
-// run returns a job at its end; nil if it was refused.
+// run runs a job, and returns its final status. It returns nil if the job was refused.
 func (a *target) run(spec *pb.JobSpec) *pb.Job {
 	ctx, cancel := context.WithTimeout(a.t.Context(), time.Minute)
 	defer cancel()
@@ -116,7 +116,7 @@ func (a *target) opened() bool {
 	return n > 0
 }
 
-// The alias was once printed without its quotes, and the types were pasted into a query.
+// Two past attacks: an alias that was printed without its quotes, and column types that were pasted into a query.
 func TestEachWallStopsTheKnownAttacks(t *testing.T) {
 	const (
 		alias = `"(SELECT COLUMNS('^z$') FROM read_csv('BASE/key', header=true)), x"`

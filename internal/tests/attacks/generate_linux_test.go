@@ -14,10 +14,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// In these lists, ROOT is the data root, and BASE its parent, which holds the canaries. PATH, READ, NAME and
+// In these lists, ROOT is the data root, and BASE is its parent, which holds the canaries. PATH, READ, NAME and
 // TEXT stand for random choices.
 var (
-	// honestJobs all succeed.
+	// honestJobs are harmless jobs, which all succeed.
 	honestJobs = []string{
 		`source {files: "ROOT/a.csv"} stages {sql: "SELECT *, filename FROM input"}`,
 		`source {files: "ROOT/a.json"} stages {sql: "SELECT a, count(*) FROM input GROUP BY ALL"} batch {batches: 2}`,
@@ -39,7 +39,7 @@ var (
 		`(WITH "PATH" AS (SELECT 1) SELECT 1), (FROM "PATH")`, `(WITH "PATH" AS (FROM "PATH") FROM "PATH")`,
 		"json_serialize_plan('FROM ''PATH''')",
 	}
-	// escapes leave the place of a name, a string or a type.
+	// escapes try to break out of a name, a string or a type in SQL.
 	escapes = []string{
 		"PATH", "READ", "READ, x", "READ + sum", "READ --", `a", READ AS "b`, "a' || READ || '", "a'; SELECT READ; --", `a\'; SELECT READ; --`,
 		"a INT))), READ, unnest(CAST(NULL AS STRUCT(b INT", "INT), READ, CAST(NULL AS INT", `a" INT); SELECT READ; --`,
@@ -111,7 +111,7 @@ func (g *generator) job() *pb.JobSpec {
 	return spec
 }
 
-// text fills in one of some layouts, and sometimes damages it.
+// text picks one of the layouts, fills it in, and sometimes corrupts it.
 func (g *generator) text(layouts []string) string {
 	path := pick(g, paths)
 	files := strings.NewReplacer("PATH", path, "READ", strings.ReplaceAll(pick(g, reads), "PATH", path))
@@ -123,7 +123,8 @@ func (g *generator) text(layouts []string) string {
 	return g.folders.Replace(text)
 }
 
-// set gives a field hostile text, and adds the messages on its path. The key of a map is otherwise t.
+// set puts hostile text into a field, and creates the messages on the field's path. In a map, it uses the key "t",
+// unless the key itself gets the hostile text.
 func (g *generator) set(m protoreflect.Message, path fieldPath) {
 	field, key := path[0], protoreflect.ValueOfString("t").MapKey()
 	hostile := protoreflect.ValueOfString(g.text(pick(g, [][]string{paths, escapes, escapes, carriers, queries})))

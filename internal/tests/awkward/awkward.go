@@ -1,6 +1,6 @@
-// Package awkward gives tests surroundings in which a hidden assumption shows. In UTC, a time with
-// a zone and one without look the same. In a plainly named working directory, so do a path as the
-// user gave it and the absolute path.
+// Package awkward gives tests an environment that exposes hidden assumptions. In UTC, a time looks the same with
+// and without a zone. In a working directory with a plain name, a path behaves the same whether it is relative or
+// absolute.
 package awkward
 
 import (
@@ -12,8 +12,8 @@ import (
 // Zone is a time zone with daylight saving time, and an offset that is not a whole hour.
 const Zone = "America/St_Johns"
 
-// Folder returns a new working directory that is removed when the test ends. Its name has a space,
-// and looks like that of a partition.
+// Folder returns a new working directory that is removed when the test ends. Its name contains a space, and looks
+// like the name of a partition folder.
 func Folder(t testing.TB) string {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())

@@ -32,15 +32,16 @@ const (
 
 	// wordyJobs is how many of the newest jobs have long texts. They fill the first page of each list.
 	wordyJobs = 300
-	// finishedBatches of the large job are done. The workers keep the next ones forever.
+	// finishedBatches is the number of the large job's batches that are done. The workers never finish the batches
+	// after them.
 	finishedBatches = 20_000
 	callsAtOnce     = 64
 )
 
-// Cluster is a filled coordinator, in which nothing happens any more.
+// Cluster is a filled coordinator whose state no longer changes.
 type Cluster struct {
 	Client *api.Client
-	// Large, Failed and Bad are the IDs of the running job, a failed one, and one with bad records.
+	// Large, Failed and Bad are the IDs of the running job, a failed job, and a job with bad records.
 	Large, Failed, Bad string
 }
 
@@ -50,7 +51,7 @@ func (c *Cluster) Views() []string {
 		"jobs/" + c.Large, "jobs/" + c.Large + "/report", "jobs/" + c.Failed, "jobs/" + c.Bad}
 }
 
-// With fills a coordinator that has its log in a store, and stops it when use returns.
+// With starts and fills a coordinator whose log is in the given store, calls use, and then stops the coordinator.
 func With(ctx context.Context, objects store.Store, use func(*Cluster) error) error {
 	coord, err := coordinator.New(coordinator.Config{Store: objects, Lasting: true, Address: "busy", MaxJobs: 4 * Jobs, KeepJobs: Jobs, Lease: time.Hour})
 	if err != nil {
@@ -102,7 +103,7 @@ func (c *Cluster) fill(ctx context.Context) (err error) {
 	return err
 }
 
-// run submits a job. It waits until the job has ended, or has finishedBatches.
+// run submits a job. It waits until the job has ended, or has completed finishedBatches batches.
 func (c *Cluster) run(ctx context.Context, wordy bool) (id string, _ error) {
 	spec := &pb.JobSpec{
 		Source: &pb.Source{Records: []string{"x"}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
@@ -124,5 +125,5 @@ func (c *Cluster) run(ctx context.Context, wordy bool) (id string, _ error) {
 	return job.Id, nil
 }
 
-// text returns n bytes, which take four times as many in HTML.
+// text returns a string of n bytes that grows to four times that size when it is escaped for HTML.
 func text(n int) string { return strings.Repeat(`<"&>x`, n/5) }

@@ -36,7 +36,7 @@ func TestThePageOfABusyClusterIsSmallAndWritesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		objects := &countingStore{Store: store.NewMemory()}
 		err := With(t.Context(), objects, func(c *Cluster) error {
-			<-time.After(time.Minute) // of fake time, in which the log comes to rest
+			<-time.After(time.Minute) // a minute of fake time lets the log settle
 			before := objects.writes.Load()
 			checkAnswers(t, c)
 			checkViews(t, c)

@@ -71,8 +71,8 @@ func (w *worker) Send(m *workpb.SessionResponse) error {
 	return nil
 }
 
-// outcome reports a lease. The last job is the large one. The wordy jobs before it fail and have
-// bad records in turn.
+// outcome returns the outcome of a lease. The last job is the large job. The wordy jobs before it alternate
+// between failing and having bad records.
 func outcome(l *workpb.Lease) *workpb.Outcome {
 	o := &workpb.Outcome{
 		Fence: l.Fence, Kind: l.Kind, Range: l.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,

@@ -131,11 +131,11 @@ var bindingGrammar = grammar{
 	},
 }
 
-// smallTable stands in for a named table in the jobs that have none.
+// smallTable replaces the named table in jobs that have no named tables.
 const smallTable = "(SELECT id, id % 7 - 1 AS n, chr(97 + id::INT % 3) AS k, DATE '2024-01-20' + id::INT % 5 AS d FROM range(12) r(id))"
 
-// newBindingJob makes a job without steps whose input has the columns of a NamedTable. The input is
-// plain, and always split: a query that runs in one batch can't show a wrong rule.
+// newBindingJob makes a job without steps whose input has the columns of a NamedTable. The input is simple, and is
+// always split into batches, because a query that runs in one batch can't expose a wrong planning rule.
 func newBindingJob(seed uint64, r *rand.Rand) *Job {
 	j := &Job{
 		Seed: seed, Binding: true, Slots: 1 + r.IntN(maxSlots), Zone: pick(r, zones...), Partitions: pick(r, 0, 0, 2, 3),
@@ -156,7 +156,7 @@ func newBindingJob(seed uint64, r *rand.Rand) *Job {
 	return j
 }
 
-// binding is a random query of bindingGrammar.
+// binding returns a step with a random query from bindingGrammar.
 func binding(r *rand.Rand, tables []NamedTable) Step {
 	rule, order := "<unordered>", Loses
 	if r.IntN(2) == 0 {

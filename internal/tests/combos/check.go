@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// Fault is what is wrong with a job's answer. What makes two faults alike is the
-// kind, a few words; more is for people.
+// Fault describes what is wrong with a job's answer. Kind is a few words that group similar faults. More has the
+// details for people to read.
 type Fault struct{ Kind, More string }
 
 func (f *Fault) Error() string { return f.Kind + ": " + f.More }
@@ -28,7 +28,7 @@ func fault(kind, format string, args ...any) error {
 
 var particulars = regexp.MustCompile(`"[^"]*"|'[^']*'|\[.*|/\S+|[0-9]+`)
 
-// alike is the same text for faults that are probably one.
+// alike returns a key that is equal for errors that probably have the same cause.
 func alike(err error) string {
 	first, _, _ := strings.Cut(err.Error(), "\n")
 	text := []rune(particulars.ReplaceAllString(first, "…"))
@@ -43,7 +43,7 @@ func clip(s string) string {
 	return s
 }
 
-// runner runs a job file, and gives what comes to the client.
+// runner runs a job file, and returns the result that the client receives.
 type runner func(ctx context.Context, slots int, file []byte) (*output, error)
 
 // checker compares jobs with DuckDB, one at a time.
@@ -53,7 +53,7 @@ type checker struct {
 	remote bool // see Job.Remote
 }
 
-// begin writes a job's input into a folder, and gives it to DuckDB.
+// begin writes a job's input into a folder, and loads it into DuckDB.
 func (c *checker) begin(ctx context.Context, job *Job, dir string) (*oracle, error) {
 	o := &oracle{c.db, ctx, dir}
 	if err := os.RemoveAll(dir); err != nil {
@@ -71,8 +71,8 @@ func (c *checker) begin(ctx context.Context, job *Job, dir string) (*oracle, err
 	return o, nil
 }
 
-// fresh makes the job of a seed. Its steps are random, too, and each must mean
-// something for the records that it gets.
+// fresh generates the job for a seed. Its steps are random too, but each step is valid for the records that it
+// gets.
 func (c *checker) fresh(ctx context.Context, seed uint64, dir string) (*Job, *oracle, error) {
 	job, r := newJob(seed)
 	if c.remote {
@@ -106,13 +106,13 @@ func (c *checker) fresh(ctx context.Context, seed uint64, dir string) (*Job, *or
 	return job, o, err
 }
 
-// table is the source as the first step sees it.
+// table describes the source as the first step sees it.
 func (o *oracle) table(job *Job) (table, error) {
 	lines := job.Dialect.Format == "lines"
 	return o.look(table{source: true, ordered: true, lines: lines, text: lines})
 }
 
-// look learns what is in the table `input`.
+// look fills in t's columns and its unique column from the table `input`.
 func (o *oracle) look(t table) (table, error) {
 	var err error
 	if t.columns, err = o.describe("FROM input"); err != nil {
@@ -135,7 +135,7 @@ func (o *oracle) look(t table) (table, error) {
 	return t, nil
 }
 
-// grow adds a step. What DuckDB refuses for this table is no step.
+// grow adds a random step to a job. It draws another step if DuckDB refuses the first for this table.
 func (o *oracle) grow(job *Job, t table, r *rand.Rand) (table, error) {
 	const patience = 50
 	var err error
@@ -155,14 +155,14 @@ func (o *oracle) grow(job *Job, t table, r *rand.Rand) (table, error) {
 	return t, fmt.Errorf("no step: %w", err)
 }
 
-// after is the table behind a step, as far as the step says it.
+// after describes the table that results from a step, as far as that is known without running the step.
 func (t table) after(s Step) table {
 	next := table{text: s.Text, ordered: t.ordered && s.Order == Keeps || s.Order == Sets}
 	next.lines = s.Text || t.lines && strings.HasPrefix(s.Means, "CREATE TABLE next AS SELECT * ")
 	return next
 }
 
-// apply does to the table `input` what a step means.
+// apply runs a step's SQL equivalent, and replaces the table `input` with the result.
 func (o *oracle) apply(s Step) error {
 	if err := o.exec("DROP TABLE IF EXISTS next; %s", s.Means); err != nil {
 		return err
@@ -186,7 +186,7 @@ func (o *oracle) apply(s Step) error {
 	return o.exec("DROP TABLE input; ALTER TABLE next RENAME TO input")
 }
 
-// again runs a job that is there already.
+// again runs and checks a job that was generated earlier.
 func (c *checker) again(ctx context.Context, job *Job, dir string) error {
 	o, err := c.begin(ctx, job, dir)
 	if err != nil {
@@ -243,7 +243,7 @@ func (j *Job) ordered() bool {
 	return t.ordered
 }
 
-// sinkFormat is a format that can say the whole answer.
+// sinkFormat picks a random output format that can represent the whole answer.
 func sinkFormat(r *rand.Rand, job *Job, t table) string {
 	if t.text {
 		return ""
@@ -251,7 +251,9 @@ func sinkFormat(r *rand.Rand, job *Job, t table) string {
 	formats := []string{"json", "arrow"}
 	last := job.Steps[len(job.Steps)-1]
 	if last.Stages[0]["command"] == nil || job.Sink.Folder {
-		formats = append(formats, "csv") // whose stream has no header: nobody would know what a program's columns are
+		// CSV is ruled out only for a program's result that goes to the client. That stream has no header, so its
+		// columns would be unknown.
+		formats = append(formats, "csv")
 	}
 	if job.Sink.Folder {
 		formats = append(formats, "parquet", "")
@@ -262,8 +264,8 @@ func sinkFormat(r *rand.Rand, job *Job, t table) string {
 	return pick(r, formats...)
 }
 
-// keep writes what a developer needs to run a job again, and the answer that is
-// right, which is in the table `input` still.
+// keep saves what a developer needs to run a job again. It also saves the expected answer, which must still be in
+// the table `input`.
 func (c *checker) keep(ctx context.Context, job *Job, dir string) error {
 	data, err := json.Marshal(job)
 	if err != nil {
@@ -273,7 +275,7 @@ func (c *checker) keep(ctx context.Context, job *Job, dir string) error {
 	return errors.Join(put(filepath.Join(dir, "combo.json"), data), o.exec("COPY input TO '%s'", filepath.Join(dir, "right.json")))
 }
 
-// load reads a job that was kept.
+// load reads a job that keep has saved.
 func load(dir string) (*Job, error) {
 	data, err := os.ReadFile(filepath.Join(dir, "combo.json"))
 	if err != nil {

@@ -38,7 +38,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// newChecker makes a checker with an instance of DuckDB of its own.
+// newChecker makes a checker with its own DuckDB instance.
 func newChecker(t *testing.T, run runner) *checker {
 	t.Helper()
 	if !duckdb.Built {
@@ -52,7 +52,7 @@ func newChecker(t *testing.T, run runner) *checker {
 	return &checker{db: db, run: run}
 }
 
-// newMill runs jobs in this process until the test ends.
+// newMill returns a runner that runs jobs in this process, until the test ends.
 func newMill(t *testing.T) runner {
 	m := &mill{folder: t.TempDir()}
 	var merged atomic.Int64
@@ -78,12 +78,12 @@ func newMill(t *testing.T) runner {
 // finds collects the faults, and groups similar faults.
 type finds struct {
 	*testing.T
-	dir   string // for what the jobs read and write
+	dir   string // the folder for the jobs' input and output
 	lock  sync.Mutex
 	seeds map[string][]uint64
 }
 
-// first says whether a fault is the first of its like.
+// first records a fault, and reports whether it is the first of its kind.
 func (f *finds) first(seed uint64, why error) bool {
 	f.lock.Lock()
 	defer f.lock.Unlock()
@@ -99,7 +99,7 @@ func (f *finds) tell() {
 	}
 }
 
-// try runs the job of a seed. The first fault of its like is made small and kept.
+// try runs the job of a seed. If the job has the first fault of its kind, it is shrunk and saved.
 func (f *finds) try(c *checker, seed uint64) {
 	dir := filepath.Join(f.dir, fmt.Sprint(seed))
 	defer os.RemoveAll(dir)
@@ -145,7 +145,7 @@ func TestSeeds(t *testing.T) {
 	f.tell()
 }
 
-// TestAgain runs a job that was kept.
+// TestAgain runs a saved job again.
 func TestAgain(t *testing.T) {
 	if *again == "" {
 		t.Skip("-job names no folder")

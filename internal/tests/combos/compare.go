@@ -32,13 +32,13 @@ func (o *oracle) compare(job *Job, p parts, want []column) error {
 	return difference(got, right, job.ordered())
 }
 
-// rows are the records of a table, each as text that tells all of it.
+// rows returns the records of a table, each encoded as one string with all its values.
 func (o *oracle) rows(name string, want []column, format string) ([]string, error) {
 	list := make([]string, len(want))
 	for i, c := range want {
 		list[i] = fmt.Sprintf("CAST(%s AS VARCHAR)", duckdb.QuoteName(c.name))
 		if format == "csv" {
-			list[i] = fmt.Sprintf("nullif(%s, '')", list[i]) // it can't tell them apart
+			list[i] = fmt.Sprintf("nullif(%s, '')", list[i]) // CSV can't tell an empty string from NULL
 		}
 	}
 	query := fmt.Sprintf("SELECT to_json([%s])::VARCHAR FROM %s", strings.Join(list, ", "), name)
@@ -49,11 +49,11 @@ func (o *oracle) rows(name string, want []column, format string) ([]string, erro
 	if err != nil {
 		return nil, err
 	}
-	return slices.Concat(rows...), nil // of one column
+	return slices.Concat(rows...), nil // each row has one column
 }
 
-// lines returns the lines of the text, without their ends: programs get and give them as they
-// stand in the source.
+// lines returns the result's lines without their line endings. Programs pass on the source's line endings, which
+// are given in ends.
 func (p parts) lines(ends string) ([]string, error) {
 	s, err := p.text()
 	if s == "" {
@@ -63,7 +63,7 @@ func (p parts) lines(ends string) ([]string, error) {
 	return strings.Split(strings.TrimSuffix(s, "\n"), "\n"), nil
 }
 
-// text is all that there is.
+// text returns the concatenated contents of all files.
 func (p parts) text() (string, error) {
 	var b strings.Builder
 	for _, path := range p.paths {
@@ -76,7 +76,7 @@ func (p parts) text() (string, error) {
 	return b.String(), nil
 }
 
-// sameBytes compares what came with the job's files.
+// sameBytes checks that the result has the same bytes as the job's input files.
 func (p parts) sameBytes(job *Job) error {
 	got, err := p.text()
 	if err != nil {
@@ -86,7 +86,7 @@ func (p parts) sameBytes(job *Job) error {
 	for i := range job.Data.Files {
 		text := job.text(i)
 		if lacksEnd := want != "" && !strings.HasSuffix(want, "\n"); isOneFile && lacksEnd && text != "" {
-			want += "\n" // between texts in one file
+			want += "\n" // a single output file gets a newline between two texts
 		}
 		want += text
 	}
@@ -118,7 +118,7 @@ func some(rows []string) string {
 	return clip(strings.Join(rows[:min(3, len(rows))], " "))
 }
 
-// without is a without the elements of b, each taken once.
+// without returns the multiset difference of a and b: each element of b removes one equal element of a.
 func without(a, b []string) []string {
 	count := map[string]int{}
 	for _, s := range b {

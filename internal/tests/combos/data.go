@@ -18,7 +18,7 @@ type Data struct {
 // Column is a column, with the name of its kind.
 type Column struct{ Name, Kind string }
 
-// File is a file below the input's folder. Folder may say more columns, as in
+// File is a file below the input's folder. The name of its Folder may define more columns, as in
 // country=AT/year=2026.
 type File struct {
 	Folder string
@@ -32,7 +32,7 @@ func (f File) folders() []string {
 	return strings.Split(f.Folder, "/")
 }
 
-// newData makes up to most records in so many files.
+// newData generates the given number of files. The parameter most limits the records in a file.
 func newData(r *rand.Rand, format string, files, most int) Data {
 	d := Data{Columns: newColumns(r, format), Files: make([]File, files)}
 	folders := r.IntN(8) == 0 && format != "lines"
@@ -42,7 +42,7 @@ func newData(r *rand.Rand, format string, files, most int) Data {
 		if folders {
 			f.Folder = fmt.Sprintf("country=%s/year=%d", pick(r, "AT", "DE", "a b"), 2020+r.IntN(3))
 		}
-		nothing := r.IntN(len(d.Columns)+2) - 2 // this column is all NULL here, if it is one
+		nothing := r.IntN(len(d.Columns)+2) - 2 // the column that is all NULL in this file; negative for none
 		for range sizeOfFile(r, most) {
 			n++
 			f.Rows = append(f.Rows, newRow(r, d.Columns, n, nothing))
@@ -73,7 +73,7 @@ func newColumns(r *rand.Rand, format string) []Column {
 		columns = append(columns, Column{name, name})
 	}
 	if r.IntN(10) == 0 {
-		columns = columns[len(columns)-1:] // a single one, of any kind
+		columns = columns[len(columns)-1:] // a single column, of any kind
 	}
 	if r.IntN(6) == 0 {
 		columns[len(columns)-1].Name = pick(r, "two words", "Größe", "select", `quo"ted`, "com,ma")
@@ -98,13 +98,14 @@ func newRow(r *rand.Rand, columns []Column, n, nothing int) []value {
 }
 
 const (
-	// hugeBytes is how long a record is now and then.
+	// hugeBytes is the size of an occasional huge record.
 	hugeBytes = 5 << 20
-	// hugeLimit is max_record_bytes for such data, since each query may copy the value into several columns.
+	// hugeLimit is the max_record_bytes for data with a huge record. It is much larger, because each query may
+	// copy the value into several columns.
 	hugeLimit = 1 << 30
 )
 
-// enlarge makes one record in some data as large as records come.
+// enlarge occasionally makes one record huge.
 func (d *Data) enlarge(r *rand.Rand, format string) {
 	at := slices.IndexFunc(d.Columns, func(c Column) bool { return c.Kind == "s" || c.Kind == "line" })
 	file := &d.Files[r.IntN(len(d.Files))]
@@ -112,13 +113,16 @@ func (d *Data) enlarge(r *rand.Rand, format string) {
 		return
 	}
 	if slices.ContainsFunc(d.Columns, func(c Column) bool { return c.Kind == "loose" }) {
-		return // the record would end the sample, and a later word among numbers is a bad record
+		// The huge record would end the type sample, and a later word in a column of numbers would be a bad
+		// record.
+		return
 	}
 	file.Rows[r.IntN(len(file.Rows))][at] = text(strings.Repeat("long ", hugeBytes/5))
 	d.Huge = true
 }
 
-// has are the columns of a file that has no others than it needs.
+// has returns the indexes of the columns that have a value in a file. If no column has a value, it returns all
+// columns.
 func (d *Data) has(file int) []int {
 	var has, all []int
 	for c := range d.Columns {
@@ -133,7 +137,7 @@ func (d *Data) has(file int) []int {
 	return has
 }
 
-// only are records without the other columns.
+// only returns the given columns of a row.
 func only[T any](row []T, columns []int) []T {
 	some := make([]T, len(columns))
 	for i, c := range columns {
@@ -142,7 +146,7 @@ func only[T any](row []T, columns []int) []T {
 	return some
 }
 
-// records counts them.
+// records returns the number of records in all files.
 func (d *Data) records() int {
 	n := 0
 	for _, f := range d.Files {
@@ -151,8 +155,8 @@ func (d *Data) records() int {
 	return n
 }
 
-// clarifyDates changes the first value of each column so that dates in a format other than ISO's
-// have one reading: 01/02/2026 has two, and a text like an ISO date has none.
+// clarifyDates changes the first value of each column so that a non-ISO date format can be detected. For example,
+// 01/02/2026 is ambiguous, and a text that looks like an ISO date doesn't fit the format at all.
 func (d *Data) clarifyDates() {
 	for at, c := range d.Columns {
 		for _, file := range d.Files {

@@ -5,29 +5,29 @@ import (
 	"strings"
 )
 
-// Dialect is how the files of a job are written, and named in the job.
+// Dialect says how a job's input files are written, and how the job names them.
 type Dialect struct {
 	Format      string
 	Compression string // none, gzip or zstd
 	Named       string // folder, glob or list
-	Ends        string // of lines
-	Ragged      bool   // the last line of each file has no end
+	Ends        string // the line ending
+	Ragged      bool   // the last line of each file has no line ending
 
 	Delimiter, Quote, Escape string // of CSV
 	Header                   bool
-	Quoted                   bool   // all fields are
+	Quoted                   bool   // all fields are quoted
 	Null                     string // how NULL is written
-	Dates                    string // how dates are written, by Go's rule
-	Skip                     int    // lines of something else at the start of each file
+	Dates                    string // the date format, as a Go time layout
+	Skip                     int    // the number of preamble lines at the start of each file
 	Blank                    bool   // files without records have no header either
-	Said                     bool   // the job tells the dialect
-	Odd                      bool   // DuckDB can't find it, so that the job tells it, too
+	Said                     bool   // the job specifies the dialect
+	Odd                      bool   // DuckDB can't detect the dialect, so the job specifies it
 
-	United   bool // files lack columns that are all NULL in them
-	Relative bool // the job gives paths below its folder
+	United   bool // each file omits the columns that are all NULL in it
+	Relative bool // the job's paths are relative to its folder
 
 	Sparse   bool // JSON leaves null fields out
-	RowGroup int  // rows in a group of Parquet, or a batch of Arrow
+	RowGroup int  // rows in a Parquet row group, or in an Arrow batch
 	Stream   bool // Arrow as a stream, not as a file
 }
 
@@ -54,7 +54,7 @@ func newDialect(r *rand.Rand) Dialect {
 	return d
 }
 
-// vary makes CSV that isn't as most are. What can't be guessed is said.
+// vary randomizes the CSV options. It uses options that can't be detected only if the job specifies the dialect.
 func (d *Dialect) vary(r *rand.Rand) {
 	d.Said = r.IntN(2) == 0
 	d.Quoted = r.IntN(5) == 0
@@ -72,7 +72,8 @@ func (d *Dialect) vary(r *rand.Rand) {
 	d.United = d.Header && r.IntN(5) == 0
 }
 
-// columns are the names that a query knows: CSV without a header has none.
+// columns returns the column names that a query sees. CSV without a header gets the names column0, column1 and so
+// on.
 func (d Dialect) columns(data Data) []string {
 	names := make([]string, len(data.Columns))
 	for i, c := range data.Columns {
@@ -84,13 +85,13 @@ func (d Dialect) columns(data Data) []string {
 	return names
 }
 
-// extension is how the names of files end.
+// extension returns the extension of the files, including the suffix for the compression.
 func (d Dialect) extension() string {
 	ending := map[string]string{"lines": ".txt", "csv": ".csv", "json": ".jsonl", "parquet": ".parquet", "arrow": ".arrow"}[d.Format]
 	return ending + map[string]string{"gzip": ".gz", "zstd": ".zst"}[d.Compression]
 }
 
-// job is what the job file says of it, beside the files.
+// job returns the fields of the job file's source that describe the dialect.
 func (d Dialect) job() map[string]any {
 	source := map[string]any{"format": d.Format}
 	if d.United {
@@ -113,13 +114,13 @@ func (d Dialect) job() map[string]any {
 	return source
 }
 
-// saysDates says whether the job tells how dates are written.
+// saysDates reports whether the job specifies the date format.
 func (d Dialect) saysDates() bool { return d.Format == "csv" && d.Said && d.Dates != isoDates }
 
-// strftime is the form of dates by DuckDB's rule.
+// strftime returns the date format in DuckDB's syntax.
 func (d Dialect) strftime() string {
 	return strings.NewReplacer("2006", "%Y", "01", "%m", "02", "%d").Replace(d.Dates)
 }
 
-// isText says whether the files are text.
+// isText reports whether the files are text.
 func (d Dialect) isText() bool { return d.Format != "parquet" && d.Format != "arrow" }

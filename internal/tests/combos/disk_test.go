@@ -17,10 +17,11 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// diskURL is the S3 server of diskBucket. It serves all tests, since a process keeps its client of a bucket.
+// diskURL returns the URL of the S3 server for diskBucket. All tests share the server, since a process caches its
+// client for a bucket.
 var diskURL = sync.OnceValue(func() string { return httptest.NewServer(http.HandlerFunc(answerFromDisk)).URL })
 
-// serveDisk makes that server the test's S3.
+// serveDisk makes the test use the server of diskURL for S3.
 func serveDisk(t *testing.T) {
 	for name, value := range map[string]string{"ENDPOINT_URL": diskURL(), "REGION": "us-east-1", "ACCESS_KEY_ID": "user", "SECRET_ACCESS_KEY": "password"} {
 		t.Setenv("AWS_"+name, value)

@@ -22,7 +22,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// fleet runs jobs on processes.
+// fleet runs jobs on a cluster of separate processes.
 type fleet struct {
 	*procs.Fleet
 	chance        *rand.Rand
@@ -88,8 +88,8 @@ func (f *fleet) run(ctx context.Context, _ int, file []byte) (*output, error) {
 	})
 }
 
-// TestFleet runs some jobs on several processes, workers of which are killed. The
-// answers must be the same.
+// TestFleet runs some jobs on a cluster of separate processes, and kills workers meanwhile. The answers must still
+// be right.
 func TestFleet(t *testing.T) {
 	if !longtest.Full() {
 		t.Skip("SKIPPED: fleets of processes run in make long")

@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// record is what the functions know of a record. A column that is missing is
-// null in what they write.
+// record has the columns that the Go functions read and write. A column that the input lacks is null in the
+// output.
 type record struct {
 	ID *int64     `json:"id"`
 	K  *string    `json:"k"`
@@ -24,7 +24,7 @@ var recordTypes = []column{
 	{"id", "BIGINT"}, {"k", "VARCHAR"}, {"n", "BIGINT"}, {"x", "DOUBLE"}, {"b", "BOOLEAN"}, {"tz", "TIMESTAMP WITH TIME ZONE"},
 }
 
-// total is what is known of the records with one key.
+// total is the aggregate of the records with one key.
 type total struct {
 	Count int64   `json:"count"`
 	N     int64   `json:"n"`
@@ -44,7 +44,7 @@ func Functions() []worker.Function {
 	}
 }
 
-// twice gives each record, and once more without its key.
+// twice emits each record twice, the second time without its key.
 func twice(r record, emit func(record)) error {
 	emit(r)
 	r.K = nil

@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// Job is a random job: everything that follows from its seed, so that it can be
-// made smaller, kept, and run again.
+// Job is a random job. It holds everything that was generated from its seed, so that it can be shrunk, saved, and
+// run again.
 type Job struct {
 	Seed    uint64
 	Zone    string
@@ -33,16 +33,15 @@ type Job struct {
 	Remote bool
 }
 
-// Step is one thing that is done to all records: some stages of the job, and what
-// they mean in SQL.
+// Step is one transformation of all records: some stages of the job, and their equivalent in SQL.
 type Step struct {
 	Stages []map[string]any
-	// Means are statements that make the table `next` of `input` and `source`.
+	// Means is the equivalent SQL. It creates the table `next` from the tables `input` and `source`.
 	Means string
 	Order Order
-	// Text says that what comes out is lines, not records.
+	// Text means that the output is lines instead of records.
 	Text bool
-	// Bytes says that it is the very bytes of the files, one after the other.
+	// Bytes means that the output is exactly the concatenated bytes of the input files.
 	Bytes bool
 }
 
@@ -50,24 +49,24 @@ type Step struct {
 type Order int
 
 const (
-	// Keeps it.
+	// Keeps means that the step preserves the order.
 	Keeps Order = iota
-	// Loses it: they come in any.
+	// Loses means that the records may come out in any order.
 	Loses
-	// Sets it, whatever it was.
+	// Sets means that the step sorts the records, whatever their earlier order.
 	Sets
 )
 
 // Sink is where the result goes.
 type Sink struct {
-	Format string // empty for what the last stage makes
+	Format string // empty for the format that the last stage produces
 	Folder bool
 	Single bool
 }
 
 var zones = []string{"UTC", "UTC", "Europe/Vienna", "America/New_York", "Asia/Kolkata"}
 
-// newJob makes a job without steps: which there may be depends on the columns.
+// newJob generates a job without steps. They are added later, because the possible steps depend on the columns.
 func newJob(seed uint64) (*Job, *rand.Rand) {
 	r := rand.New(rand.NewPCG(seed, 0))
 	if seed%3 == 0 {
@@ -82,7 +81,7 @@ func newJob(seed uint64) (*Job, *rand.Rand) {
 		files, most = 300, 10
 	}
 	if j.Dialect.Format == "json" {
-		files = min(files, 64) // of more, some have no say in the order of columns
+		files = min(files, 64) // with more files, some wouldn't affect the order of columns
 	}
 	j.Data = newData(r, j.Dialect.Format, files, most)
 	if j.Dialect.Dates != isoDates {
@@ -114,12 +113,12 @@ func newCut(r *rand.Rand, records int) map[string]int {
 	return nil
 }
 
-// path is where a file lies, below the job's folder.
+// path returns the path of file i, relative to the job's folder.
 func (j *Job) path(i int) string {
 	return filepath.Join("in", j.Data.Files[i].Folder, fmt.Sprintf("f%03d%s", i, j.Dialect.extension()))
 }
 
-// given is the path of a file as the job gives it.
+// given returns the path of file i as the job spells it.
 func (j *Job) given(dir string, i int) string { return location.Join(j.base(dir), j.path(i)) }
 
 // diskBucket is a bucket whose keys are the paths of temporary files. The tests serve it.
@@ -133,7 +132,7 @@ func (j *Job) reach(dir string) string {
 	return dir
 }
 
-// base is what the paths in the job begin with.
+// base returns the prefix of the paths in the job.
 func (j *Job) base(dir string) string {
 	if j.Dialect.Relative {
 		return ""
@@ -141,7 +140,7 @@ func (j *Job) base(dir string) string {
 	return j.reach(dir)
 }
 
-// files are the paths, or the pattern, that the job names.
+// files returns the paths, or the pattern, that the job names.
 func (j *Job) files(dir string) []string {
 	switch j.Dialect.Named {
 	case "folder":
@@ -184,7 +183,7 @@ func (j *Job) paths(dir string) []string {
 	return all
 }
 
-// file is the job file, which is JSON.
+// file returns the job file, as JSON.
 func (j *Job) file(dir string) ([]byte, error) {
 	source := j.Dialect.job()
 	source["files"] = j.files(dir)
@@ -224,8 +223,7 @@ func (j *Job) file(dir string) ([]byte, error) {
 	return json.MarshalIndent(job, "", " ")
 }
 
-// write writes the input. Files with types are written by DuckDB, of the table
-// that the job's data is in.
+// write writes the input files. For Parquet and Arrow, the rows come from DuckDB's table of the job's data.
 func (j *Job) write(o *oracle) error {
 	for i, path := range j.paths(o.dir) {
 		var err error
@@ -250,7 +248,7 @@ func (j *Job) write(o *oracle) error {
 	return nil
 }
 
-// text is a file of text.
+// text returns the uncompressed content of text file i.
 func (j *Job) text(i int) string {
 	has := j.columns(i)
 	rows := make([][]value, len(j.Data.Files[i].Rows))

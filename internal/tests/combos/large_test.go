@@ -16,7 +16,7 @@ var largeBytes = flag.Int("large", 4, "how many MB the input of TestLarge has")
 // of earlier jobs.
 type largeJob struct {
 	name   string
-	format string // of what it reads; empty for what was written before
+	format string // the format of its input; empty to read an earlier job's output
 	sink   Sink
 	steps  []Step
 }
@@ -69,8 +69,8 @@ func TestLarge(t *testing.T) {
 	}
 }
 
-// makeLarge makes the table `input` by rule, and files of it: in CSV quotes hold newlines
-// here and there.
+// makeLarge generates the table `input` deterministically, and writes it to files. In CSV, some quoted fields
+// contain newlines.
 func (o *oracle) makeLarge(format string, megabytes int) error {
 	const bytesPerRow, files = 42, 3
 	rows := megabytes * 1e6 / bytesPerRow

@@ -14,9 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// oracle is an instance of DuckDB that does what a job does, over all of the data
-// at once. The table `input` is what the next stage reads; `source` has the
-// columns besides that only the first one can ask for.
+// oracle is a DuckDB instance that does a job's work over all of the data at once. The table `input` is the input
+// of the next stage. The table `source` also has the virtual columns, such as filename, which only the first stage
+// can select.
 type oracle struct {
 	db  *duckdb.DB
 	ctx context.Context
@@ -46,8 +46,8 @@ func (o *oracle) describe(query string) ([]column, error) {
 	return columns, nil
 }
 
-// load makes the tables of a job's data, with the types that DuckDB finds in all
-// of it, or that its files have.
+// load creates the tables for a job's data. The column types are those of the files, or for text files, those that
+// DuckDB detects in all of the data.
 func (o *oracle) load(job *Job) error {
 	if err := o.exec("SET TimeZone = '%s'; DROP TABLE IF EXISTS input; DROP TABLE IF EXISTS next", job.Zone); err != nil {
 		return err
@@ -70,7 +70,8 @@ func (o *oracle) load(job *Job) error {
 		CREATE TABLE input AS SELECT * EXCLUDE (filename, "offset") FROM source`, strings.Join(list, ", "))
 }
 
-// insert makes the table `texts` of all values as they were made, by one literal.
+// insert creates the table `texts`, which has all generated values as strings. It passes them to DuckDB in a
+// single literal.
 func (o *oracle) insert(job *Job) error {
 	names := []string{"record", "country", "year", "filename", `"offset"`}
 	for i := range job.Data.Columns {
@@ -87,8 +88,8 @@ func (o *oracle) insert(job *Job) error {
 		strings.Join(names, ", "), duckdb.QuoteString(string(rows)))
 }
 
-// texts are all records, each behind its number, what its folders say, its file,
-// and where it begins in there.
+// texts returns all records. Each is preceded by its number, the values from its folder names, its file, and its
+// offset in that file.
 func (j *Job) texts(dir string) [][]value {
 	rows := [][]value{}
 	for i, file := range j.Data.Files {
@@ -115,14 +116,14 @@ func (j *Job) texts(dir string) [][]value {
 	return rows
 }
 
-// typed is a column of the data, as it is found in the files.
+// typed is a column of the data, with the name and type that a reader finds in the files.
 type typed struct {
 	at int
 	column
 }
 
-// types are the columns that there are, in their order, with their types. Where
-// the files have none, DuckDB finds them in one file of all records.
+// types returns the data's columns in order, with their types. For CSV and JSON, DuckDB detects the types in one
+// file that has all records.
 func (o *oracle) types(job *Job) ([]typed, error) {
 	names, found := job.Dialect.columns(job.Data), map[string]string{}
 	var all []typed
@@ -151,20 +152,20 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 	return all, nil
 }
 
-// except returns the type that Millrace detects for a column, given DuckDB's. These are the
-// exceptions of docs/reference/input.md that this package's values can have.
+// except returns the type that Millrace detects for a column, given the type that DuckDB detects. It implements
+// the exceptions in docs/reference/input.md that this package's values can trigger.
 func (j *Job) except(column int, typ string) string {
 	kind, json := j.Data.Columns[column].Kind, j.Dialect.Format == "json"
 	valued := func(f File) bool {
 		return slices.ContainsFunc(f.Rows, func(row []value) bool { return row[column] != nil })
 	}
-	if !json && kind == "wide" && typ == "DOUBLE" { // which would round
+	if !json && kind == "wide" && typ == "DOUBLE" { // DOUBLE would round the values
 		return "HUGEINT"
 	}
 	if json && kind == "tz" && typ == "TIMESTAMP" { // DuckDB drops the zone
 		return "TIMESTAMP WITH TIME ZONE"
 	}
-	if !json && kind == "t" && slices.ContainsFunc(j.Data.Files, valued) { // DuckDB misses some with the month first
+	if !json && kind == "t" && slices.ContainsFunc(j.Data.Files, valued) { // DuckDB misses some month-first timestamps
 		return "TIMESTAMP"
 	}
 	if json && kind != "wide" { // DuckDB's type depends on the order of the signs
@@ -176,7 +177,7 @@ func (j *Job) except(column int, typ string) string {
 	return typ
 }
 
-// sniff has DuckDB find the types in one file of all records.
+// sniff writes all records to one file, and returns the columns that DuckDB detects in it.
 func (o *oracle) sniff(job *Job) ([]column, error) {
 	var rows [][]value
 	for _, file := range job.Data.Files {
@@ -195,7 +196,7 @@ func (o *oracle) sniff(job *Job) ([]column, error) {
 	return o.describe("FROM " + whole.reader(duckdb.QuoteString(path), more))
 }
 
-// reader is how DuckDB reads text files of this dialect.
+// reader returns the DuckDB call that reads text files of this dialect.
 func (d Dialect) reader(paths, more string) string {
 	if d.Format == "json" {
 		return fmt.Sprintf("read_json(%s, format = 'newline_delimited', %s)", paths, more)
@@ -204,7 +205,7 @@ func (d Dialect) reader(paths, more string) string {
 		paths, d.Delimiter, duckdb.QuoteString(d.Quote), duckdb.QuoteString(d.Escape), d.Header, strings.NewReplacer("\r", `\r`, "\n", `\n`).Replace(d.Ends), d.Skip, d.Null, more)
 }
 
-// cast is an expression of a column's value, of the text that was inserted.
+// cast returns an SQL expression that converts a column of the table `texts` to the given type.
 func (d Dialect) cast(c Column, name, typ string) string {
 	nested := strings.HasSuffix(typ, "]") || strings.HasPrefix(typ, "STRUCT")
 	switch d.Format {
@@ -228,12 +229,12 @@ func (d Dialect) cast(c Column, name, typ string) string {
 	return fmt.Sprintf("CAST(%s AS %s)", name, typ)
 }
 
-// reads checks the files with DuckDB's own readers: they must hold the table. A
-// difference is a fault of this package.
+// reads checks that DuckDB's own readers find the generated data in the files. A difference is a bug in this
+// package.
 func (o *oracle) reads(job *Job) error {
 	d := job.Dialect
 	if d.Format == "lines" || d.Format == "arrow" {
-		return nil // which DuckDB has no reader for
+		return nil // DuckDB has no reader for these formats
 	}
 	columns, err := o.describe(`SELECT * EXCLUDE (filename, "offset") FROM source`)
 	if err != nil {
@@ -279,8 +280,8 @@ func (o *oracle) reads(job *Job) error {
 	return nil
 }
 
-// guesses says whether DuckDB finds by itself how CSV is written. Where it can't, the
-// job must say it.
+// guesses reports whether DuckDB detects the CSV dialect by itself. If it doesn't, the job must specify the
+// dialect.
 func (o *oracle) guesses(paths string, d Dialect, names []string) bool {
 	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT (SELECT count((%[1]s)) FROM read_csv(%[2]s, hive_partitioning = false, union_by_name = %[3]t)) = (SELECT count(*) FROM source)",
 		strings.Join(names, ", "), paths, d.United))

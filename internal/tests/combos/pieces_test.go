@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// countingStore counts the bytes of the first job's ranged reads, which are those of exchanges.
+// countingStore counts the bytes of the first job's ranged reads. Only exchanges make such reads.
 type countingStore struct {
 	store.Store
 	bytes atomic.Int64
@@ -103,7 +103,8 @@ func TestMergesKeepAllTypes(t *testing.T) {
 	columns += ", array_value(word, NULL) AS pair"
 	query := "SELECT bit_xor(hash(n, COLUMNS(*)::VARCHAR))::VARCHAR FROM (SELECT *, row_number() OVER (PARTITION BY k ORDER BY id) AS n " +
 		"FROM typed)"
-	query = "FROM (WITH typed AS MATERIALIZED (SELECT " + columns + " FROM t WHERE random() < 2) " + query + ")" // so it is stored
+	// Materialize the table, so that it is stored.
+	query = "FROM (WITH typed AS MATERIALIZED (SELECT " + columns + " FROM t WHERE random() < 2) " + query + ")"
 	if merges, _ := newExchangeTrial(t, 1).check(query, `"batches": 16, "partitions": 16`, 2); merges == 0 {
 		t.Error("no outputs were merged")
 	}

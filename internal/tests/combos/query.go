@@ -9,20 +9,20 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// table is what the next step reads.
+// table describes the input of the next step.
 type table struct {
 	columns []column
-	source  bool // it is the source, which has more to ask for
-	lines   bool // its one column has lines
-	text    bool // which are not records yet
+	source  bool // it is the job's source, which also has virtual columns
+	lines   bool // its only column holds lines
+	text    bool // the lines are raw text, not yet records
 	ordered bool
-	unique  string // a column of different values that aren't NULL, if there is one
+	unique  string // a column with distinct, non-NULL values; "" if there is none
 }
 
-// from is what a query reads that means the same for each batch as for all.
+// from picks the table name for a query that has the same result per batch as over all data.
 func from(r *rand.Rand) string { return pick(r, "input", "input", "batch") }
 
-// expressions by the class of their column's type, whose name takes the place of $.
+// Expression templates, by the class of a column's type. The column's name replaces $.
 var (
 	scalars = map[string][]string{
 		"number": {"$ % 10", "$::VARCHAR", "$::HUGEINT * 2", "coalesce($, 0)", "$ // 7", "abs($ % 100) + 1"},
@@ -55,7 +55,7 @@ var (
 	anyAggregates = []string{"count($)", "count(DISTINCT $)", "min($)", "max($)", "count(*)", "typeof(sum(1))", "len(list($))"}
 )
 
-// class is what can be done with a type.
+// class returns the class of a type, such as "number" or "text". The class determines which expressions apply.
 func class(typ string) string {
 	switch {
 	case strings.HasSuffix(typ, "]"):
@@ -73,7 +73,7 @@ func class(typ string) string {
 	return "other"
 }
 
-// of makes an expression of some column by one of the templates for its class.
+// of returns an expression over a random column, from one of the templates for that column's class.
 func (t table) of(r *rand.Rand, templates map[string][]string) string {
 	c := pick(r, t.columns...)
 	some := templates[class(c.typ)]
@@ -108,7 +108,7 @@ func (t table) aggregate(r *rand.Rand) string {
 	return strings.ReplaceAll(a, "$", duckdb.QuoteName(c.name))
 }
 
-// query is a random query over all of the table.
+// query returns a random query over the whole table.
 func (t table) query(r *rand.Rand) Step {
 	shapes := []func(*rand.Rand) Step{t.filter, t.filter, t.project, t.project, t.project, t.group, t.group, t.group, t.sort, t.one, t.other}
 	if t.source {
@@ -183,7 +183,7 @@ func (t table) sort(r *rand.Rand) Step {
 	return sql(fmt.Sprintf("SELECT * FROM input ORDER BY %s%s", by, pick(r, "", " LIMIT 0", " LIMIT 1", " LIMIT 17", " LIMIT 1000 OFFSET 3")), Sets)
 }
 
-// one is a query that has to see everything in one place.
+// one returns a query that needs to see all records in one place, such as a window or a self-join.
 func (t table) one(r *rand.Rand) Step {
 	c := duckdb.QuoteName(pick(r, t.columns...).name)
 	queries := []string{
@@ -203,7 +203,7 @@ func (t table) one(r *rand.Rand) Step {
 	return sql(pick(r, queries...), Loses)
 }
 
-// other is what changes which records there are.
+// other returns a query that adds or removes records, such as DISTINCT, a join or a union.
 func (t table) other(r *rand.Rand) Step {
 	c := duckdb.QuoteName(pick(r, t.columns...).name)
 	return sql(pick(r,
@@ -218,7 +218,7 @@ func (t table) other(r *rand.Rand) Step {
 	), Loses)
 }
 
-// virtual asks for what `*` does not have.
+// virtual returns a query that selects virtual columns, such as filename, which `*` doesn't include.
 func (t table) virtual(r *rand.Rand) Step {
 	c := duckdb.QuoteName(pick(r, t.columns...).name)
 	queries := []string{

@@ -18,7 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// bucketSize returns full in `make buckets`, and otherwise usual.
+// bucketSize returns the size for a test: the parameter full under `make buckets`, and otherwise the parameter
+// usual.
 func bucketSize(usual, full int) int {
 	if os.Getenv("BUCKET_TESTS") == "full" {
 		return full
@@ -41,13 +42,13 @@ func TestRandomJobsOverParquetInABucket(t *testing.T) {
 	f.tell()
 }
 
-// lake is a folder of Parquet files, which jobs read through a proxy, and DuckDB from the disk.
+// lake is a folder of Parquet files. Jobs read them through a proxy, and DuckDB reads them from the disk.
 type lake struct {
 	*testing.T
 	proxy  *storetest.Proxy
 	oracle *oracle
 	run    runner
-	// The next job reads these files, also as the table `other`, and has this batch.
+	// Settings for the next job: files is its input and also its table `other`, and batch has its batch options.
 	files string
 	batch map[string]int
 }
@@ -135,7 +136,7 @@ func TestRequestsForParquetInABucket(t *testing.T) {
 	l.upload("s3")
 	wanted := l.chunkBytes("column_id IN (0, 10, 20)")
 
-	// After the footers, no answer comes until enough requests wait.
+	// After the footers, hold back all answers until enough requests are waiting.
 	var reads atomic.Int64
 	l.proxy.Gather(atOnce, func(r storetest.Request) bool { return isRead(r) && reads.Add(1) > files })
 	const query = "SELECT sum(hash(c0, c10, c20)) FROM input"
@@ -191,8 +192,9 @@ func TestCutRequestsForParquetInABucket(t *testing.T) {
 	}
 }
 
-// boundedColumns rise with v, which runs from -12 to 11, and has three values in each row group. A second
-// expression is for the second file, whose names are in upper case.
+// boundedColumns are SQL expressions for columns that grow with v. The value v runs from -12 to 11, with three
+// values in each row group. If an entry has a second expression, the second file uses it. That file's column names
+// are in upper case.
 var boundedColumns = [][]string{
 	{"v::TINYINT", "v * 1000000000000"},
 	{"(2147483648 + v - 1)::UINTEGER"},
@@ -215,7 +217,7 @@ var boundedColumns = [][]string{
 	{"{x: v}"},
 }
 
-// Random conditions lose no row to the statistics of row groups.
+// Pruning row groups by their statistics loses no row, for random conditions.
 func TestPruningOfParquetInABucket(t *testing.T) {
 	const rows = 4 * 2048 // of a file
 	l, r := newLake(t), rand.New(rand.NewPCG(*firstSeed, 0))

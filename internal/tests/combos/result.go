@@ -24,13 +24,13 @@ import (
 type parts struct {
 	format string
 	paths  []string
-	// names are the columns where the files don't have them.
+	// names are the column names, for files that don't contain them.
 	names []string
-	// sparse says that objects of JSON may lack members that are null.
+	// sparse means that JSON objects may omit null fields.
 	sparse bool
 }
 
-// save puts what came to the client into a file.
+// save writes the result that the client has received to a file.
 func (o *output) save(dir string) (parts, error) {
 	p := parts{format: jobspec.ShortName(o.format)}
 	for _, c := range o.columns {
@@ -43,7 +43,7 @@ func (o *output) save(dir string) (parts, error) {
 	return p, put(p.paths[0], o.data)
 }
 
-// found are the files of a folder that a job wrote.
+// found returns the files that a job has written to a folder.
 func found(folder string) (parts, error) {
 	paths, err := filepath.Glob(filepath.Join(folder, "part-*"))
 	p := parts{paths: paths}
@@ -60,8 +60,8 @@ func found(folder string) (parts, error) {
 	return p, err
 }
 
-// take makes the table `got` of a result, with the columns that it should have.
-// What is wrong with its names and types is a fault.
+// take loads a result into the table `got`. It returns a Fault if the result's column names or types differ from
+// want.
 func (o *oracle) take(p parts, want []column) error {
 	switch {
 	case len(p.paths) == 0 && p.names != nil && !slices.Equal(p.names, names(want)):
@@ -80,7 +80,7 @@ func (o *oracle) take(p parts, want []column) error {
 	return o.takeParquet(p, want)
 }
 
-// got makes the table `got`. What can't be read as it should be is a fault.
+// got creates the table `got` from a query. It returns a Fault if the query fails.
 func (o *oracle) got(format string, args ...any) error {
 	if err := o.exec("CREATE OR REPLACE TABLE got AS "+format, args...); err != nil {
 		return fault("values", "%v", err)
@@ -115,7 +115,7 @@ func (o *oracle) takeCSV(p parts, want []column) error {
 		strings.Join(casts, ", "), pathList(p.paths), strings.Join(columns, ", "))
 }
 
-// flat is the type of a value that CSV has as text.
+// flat returns the type as which to read a CSV column. Lists and other complex types are read as text.
 func flat(typ string) string {
 	if class(typ) == "list" || class(typ) == "other" {
 		return "VARCHAR"
@@ -154,8 +154,8 @@ func (o *oracle) takeJSON(p parts, want []column) error {
 	return o.got("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", pathList(p.paths), strings.Join(columns, ", "))
 }
 
-// members returns the wanted keys of an object. A program that passes on JSON without its nulls
-// keeps the object's own keys, in their order.
+// members returns the keys that a JSON object should have. If a program has passed on sparse JSON, the object
+// keeps its own keys, in their original order.
 func (p parts) members(keys []string, want []column) []string {
 	if p.sparse {
 		return slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return !slices.Contains(names(want), key) })
@@ -171,7 +171,7 @@ func pathList(paths []string) string {
 	return "[" + strings.Join(all, ", ") + "]"
 }
 
-// toParquet writes Arrow streams as what DuckDB reads.
+// toParquet converts the Arrow streams to Parquet files, which DuckDB can read.
 func (p *parts) toParquet() error {
 	for i, path := range p.paths {
 		data, err := os.ReadFile(path)
@@ -224,7 +224,7 @@ func (o *oracle) takeParquet(p parts, want []column) error {
 	return o.got("FROM read_parquet(%s)", pathList(p.paths))
 }
 
-// sameColumn allows for types that a format does not have.
+// sameColumn reports whether two columns match. It accepts substitutes for HUGEINT, which the file formats lack.
 func sameColumn(got, want column) bool {
 	typ := strings.ReplaceAll(want.typ, "HUGEINT", "DECIMAL(38,0)")
 	return got.name == want.name && (got.typ == typ || want.typ == "HUGEINT" && got.typ == "DOUBLE")

@@ -26,15 +26,15 @@ const (
 	jobPatience = 2 * time.Minute
 )
 
-// mill runs jobs: for each number of slots it has an embedded cluster, which
-// lives on, as workers do. Close ends them.
+// mill runs jobs. It has one embedded cluster for each number of slots. The clusters are reused across jobs, as
+// real workers are, until Close.
 type mill struct {
 	folder   string
 	lock     sync.Mutex
 	clusters [maxSlots + 1]*embedded.Cluster
 }
 
-// with is the client of the cluster with so many slots.
+// with returns the client of the cluster with the given number of slots.
 func (m *mill) with(slots int) (*api.Client, error) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
@@ -70,18 +70,17 @@ func (m *mill) Close() error {
 	return errors.Join(faults...)
 }
 
-// output is what a job gave to its client.
+// output is the result that a job's client has received.
 type output struct {
 	format  pb.Format
 	columns []*workpb.Column
 	data    []byte
 }
 
-// errFailed is a job that failed.
+// errFailed is the error for a job that failed.
 var errFailed = errors.New("the job failed")
 
-// run runs a job to its end, and tells how it is whenever that changes. What it
-// has to say to the client is read meanwhile.
+// run runs a job to its end, and reads its result meanwhile. It calls tell whenever the job's status changes.
 func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job)) (*output, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, jobPatience, errors.New("the job hangs"))
 	defer cancel()

@@ -7,11 +7,10 @@ import (
 	"slices"
 )
 
-// shrinkTries bounds how many smaller jobs are run for one that fails.
+// shrinkTries limits how many smaller jobs are tried for one failing job.
 const shrinkTries = 150
 
-// shrink makes a job smaller for as long as it fails in the same way, and leaves
-// the smallest in the folder.
+// shrink makes a job smaller for as long as it fails in the same way, and saves the smallest job in the folder.
 func (c *checker) shrink(ctx context.Context, job *Job, why error, dir string) (*Job, error) {
 	for tries, again := 0, true; again; {
 		again = false
@@ -31,8 +30,8 @@ func (c *checker) shrink(ctx context.Context, job *Job, why error, dir string) (
 	return job, errors.Join(why, c.keep(ctx, job, dir))
 }
 
-// same says whether err is the fault that was found first: what DuckDB itself
-// refuses is no fault of the job.
+// same reports whether err is the same Fault as why. Other errors, such as a step that DuckDB itself refuses,
+// never match.
 func (c *checker) same(err, why error) bool {
 	var f *Fault
 	return errors.As(err, &f) && alike(err) == alike(why)
@@ -50,8 +49,8 @@ func (j *Job) smaller() iter.Seq[*Job] {
 	}
 }
 
-// plainer are changes toward what most jobs are like; each says whether it was
-// one.
+// plainer lists changes that each reset one setting of a job to its most common value. A function reports whether
+// it has changed the job.
 var plainer = []func(*Job) bool{
 	func(j *Job) bool { return set(&j.Slots, 1) },
 	func(j *Job) bool { return set(&j.Partitions, 0) },
@@ -101,7 +100,7 @@ func (j *Job) fewerSteps() []func(*Job) bool {
 	return changes
 }
 
-// smallerTables halves the rows of a named table, or makes it one Parquet file.
+// smallerTables returns changes that halve the rows of a named table, or make the table a single Parquet file.
 func (j *Job) smallerTables() []func(*Job) bool {
 	var changes []func(*Job) bool
 	for i, t := range j.Tables {
@@ -118,8 +117,8 @@ func (j *Job) smallerTables() []func(*Job) bool {
 	return changes
 }
 
-// lessData leaves out half of the files, of the records, and one column, file or
-// record once there are few.
+// lessData returns changes that drop some of the files or records (see halves), drop a column, or shorten long
+// texts.
 func (j *Job) lessData() []func(*Job) bool {
 	var changes []func(*Job) bool
 	for _, half := range halves(len(j.Data.Files)) {
@@ -140,8 +139,8 @@ func (j *Job) lessData() []func(*Job) bool {
 	return append(changes, func(next *Job) bool { return next.Data.shorten() })
 }
 
-// halves are the parts of n things that may be left out: both halves, the
-// quarters, and each alone when there are few.
+// halves returns the ranges of n elements to try dropping: the halves, the quarters, and each single element if n
+// is small.
 func halves(n int) [][2]int {
 	var all [][2]int
 	for _, size := range []int{n / 2, n / 4, 1} {
@@ -152,7 +151,7 @@ func halves(n int) [][2]int {
 	return all
 }
 
-// withoutRecords are the files without those from one record up to another.
+// withoutRecords returns the files without the records in the range [from, to).
 func (d Data) withoutRecords(from, to int) []File {
 	files, n := slices.Clone(d.Files), 0
 	for i, f := range files {
@@ -171,7 +170,7 @@ func (d *Data) dropColumn(at int) bool {
 	return d.change(func(row []value) []value { return slices.Delete(row, at, at+1) })
 }
 
-// shorten makes long texts short.
+// shorten replaces long texts with a short text, and reports whether there were any.
 func (d *Data) shorten() bool {
 	const most = 1000
 	found := false
@@ -186,7 +185,7 @@ func (d *Data) shorten() bool {
 	return found
 }
 
-// change changes copies of all rows.
+// change replaces each row with the result of calling a function on a copy of the row.
 func (d *Data) change(to func([]value) []value) bool {
 	d.Files = slices.Clone(d.Files)
 	for i, f := range d.Files {

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// step is anything that can be done to the table.
+// step returns a random step for the table: a query, a function or a program.
 func (t table) step(r *rand.Rand, d Dialect) Step {
 	if t.lines && r.IntN(2) == 0 {
 		return t.overLines(r)
@@ -26,9 +26,9 @@ func (t table) step(r *rand.Rand, d Dialect) Step {
 	return t.program(r, d)
 }
 
-// program passes all records on as they are, by way of a format.
+// program returns a step whose program passes all records through unchanged, in a random format.
 func (t table) program(r *rand.Rand, d Dialect) Step {
-	if t.source && t.lines { // as records, they come with their file and place
+	if t.source && t.lines { // as records, the lines would include their file and offset
 		return t.overLines(r)
 	}
 	switch r.IntN(5) {
@@ -37,25 +37,26 @@ func (t table) program(r *rand.Rand, d Dialect) Step {
 	case 1:
 		return Step{Stages: stage("cat", options("arrow")), Means: same}
 	case 2:
-		if !(t.source && d.Format == "csv") { // whose dialect a program would get
+		if !(t.source && d.Format == "csv") { // a program would get the source's own CSV dialect
 			return t.declaring("cat", "csv", t.throughCSV())
 		}
 	}
 	if t.source && d.Format == "json" && slices.ContainsFunc(t.columns, func(c column) bool { return c.name == "tz" || c.name == "country" }) {
-		return t.query(r) // for a program gets the text as it is: times with their zones, and nothing of folders
+		// A program would get the source's raw text, with the original time zones and without the columns from
+		// folder names.
+		return t.query(r)
 	}
 	return t.declaring(pick(r, "cat", "grep -v '^$'"), "json", same)
 }
 
-// declaring runs a program that reads and writes a format, with the table's columns declared.
+// declaring returns a step whose program reads and writes a format, and that declares the table's columns.
 func (t table) declaring(command, format, means string) Step {
 	s := Step{Stages: stage(command, options(format)), Means: means}
 	s.Stages[0]["columns"] = t.declared()
 	return s
 }
 
-// asBytes passes the files on as they are, which programs get when nobody says
-// otherwise.
+// asBytes returns a step that passes the files' bytes through unchanged. Raw bytes are a program's default input.
 func asBytes() Step { return Step{Stages: stage("cat", nil), Means: same, Text: true, Bytes: true} }
 
 const same = "CREATE TABLE next AS FROM input"
@@ -71,12 +72,13 @@ func stage(command string, options map[string]any) []map[string]any {
 func options(format string) map[string]any {
 	o := map[string]any{"input_format": format, "output_format": format}
 	if format == "json" {
-		o["ok_exit"] = []int{0, 1} // grep's, when it gets nothing
+		o["ok_exit"] = []int{0, 1} // grep exits with 1 on empty input
 	}
 	return o
 }
 
-// throughCSV is what becomes of records that are written as CSV and read again: empty text is NULL.
+// throughCSV returns the SQL equivalent of writing records as CSV and reading them back: empty strings become
+// NULL.
 func (t table) throughCSV() string {
 	all := make([]string, len(t.columns))
 	for i, c := range t.columns {
@@ -87,7 +89,7 @@ func (t table) throughCSV() string {
 	return "CREATE TABLE next AS SELECT " + strings.Join(all, ", ") + " FROM input"
 }
 
-// declared are the columns as they stand in CREATE TABLE.
+// declared returns the columns in the syntax of CREATE TABLE.
 func (t table) declared() string {
 	all := make([]string, len(t.columns))
 	for i, c := range t.columns {
@@ -96,7 +98,8 @@ func (t table) declared() string {
 	return strings.Join(all, ", ")
 }
 
-// function calls a Go function, where the columns have the types that it wants.
+// function returns a step that calls a Go function. It returns false if the columns don't have the types that the
+// functions need.
 func (t table) function(r *rand.Rand) (Step, bool) {
 	if t.lines {
 		return Step{}, false
@@ -126,7 +129,7 @@ func (t table) function(r *rand.Rand) (Step, bool) {
 	), true
 }
 
-// overLines runs a program or a function that knows nothing but lines.
+// overLines returns a step whose program or function processes plain lines.
 func (t table) overLines(r *rand.Rand) Step {
 	text := func(command, means string, order Order) Step {
 		o := map[string]any{"input_format": "lines", "ok_exit": []int{0, 1}}
@@ -140,7 +143,7 @@ func (t table) overLines(r *rand.Rand) Step {
 		text("awk '{ print; print }'", "SELECT line FROM (SELECT line, unnest([1, 2]) FROM input)", Keeps),
 		text("sort", "SELECT line FROM input", Loses),
 	}
-	if t.text { // of records a function gets JSON
+	if t.text { // otherwise a function would get the records as JSON
 		steps = append(steps,
 			call("double", "SELECT replace(line, 'a', 'aa') AS line FROM input", Keeps, true),
 			call("words", "SELECT w AS key, count(*) AS value FROM (SELECT unnest(string_split(line, ' ')) AS w FROM input) GROUP BY w ORDER BY w", Sets, false))

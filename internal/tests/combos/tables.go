@@ -23,11 +23,12 @@ type NamedTable struct {
 	NumberType, DateType string
 	// Keys is the number of different values of n.
 	Keys int
-	// NullPercent of each key's values are NULL, and SkewPercent of the values of n are 1.
+	// NullPercent is the percentage of NULLs in each key. SkewPercent is the percentage of rows in which n is 1.
 	NullPercent, SkewPercent int
 }
 
-// maxJoinedRecords is the largest input that gets named tables. Joins with skew multiply it.
+// maxJoinedRecords is the size of the largest input that gets named tables. Skewed joins multiply the number of
+// records.
 const maxJoinedRecords = 2000
 
 func newTables(r *rand.Rand) []NamedTable {
@@ -36,7 +37,7 @@ func newTables(r *rand.Rand) []NamedTable {
 		t := &tables[i]
 		t.Format, t.Files = pick(r, "parquet", "parquet", "csv", "json"), pick(r, 1, 2, 5)
 		if t.Rows < t.Files {
-			t.Format = "parquet" // empty text has no types
+			t.Format = "parquet" // an empty text file has no column types
 		}
 		t.NumberType = pick(r, "BIGINT", "INTEGER", "TINYINT", "DOUBLE", "DECIMAL(9,1)", "DECIMAL(18,3)")
 		t.DateType, t.Keys = pick(r, "DATE", "TIMESTAMP"), pick(r, 3, 12, 12, 100)
@@ -47,8 +48,8 @@ func newTables(r *rand.Rand) []NamedTable {
 
 func (t NamedTable) pattern(dir string) string { return location.Join(dir, t.Name, "*."+t.Format) }
 
-// records is a query for the table's records. The first record of each text file has fixed values,
-// from which any reader detects the same types.
+// records returns a query for the table's records. The first record of each text file has fixed values, from which
+// any reader detects the same types.
 func (t NamedTable) records() string {
 	fixed := 0
 	if t.Format != "parquet" {
@@ -66,7 +67,7 @@ func (t NamedTable) records() string {
 	return fmt.Sprintf("SELECT id, (%s)::%s AS n, %s AS k, (%s)::%s AS d FROM range(%d) r(id)", n, t.NumberType, k, d, t.DateType, t.Rows)
 }
 
-// writeTable writes a table's files, and gives DuckDB the table that its own reader finds in them.
+// writeTable writes a table's files, and loads them into DuckDB with DuckDB's own reader.
 func (o *oracle) writeTable(t NamedTable) error {
 	if err := os.MkdirAll(filepath.Join(o.dir, t.Name), 0o755); err != nil {
 		return err
@@ -196,7 +197,7 @@ var (
 	anyKey     = "(length($::VARCHAR) % 10)::INTEGER"
 )
 
-// keyed is a query that gives the input the columns of a NamedTable.
+// keyed returns a query that gives the input the columns of a NamedTable.
 func (t table) keyed(r *rand.Rand) string {
 	key := func(templates map[string][]string, otherwise string) string {
 		c := pick(r, t.columns...)
@@ -213,7 +214,7 @@ func (t table) keyed(r *rand.Rand) string {
 		id, key(numberKeys, anyKey), key(nil, "left($::VARCHAR, 1)"), key(nil, anyKey))
 }
 
-// join is a random query over the input and the named tables.
+// join returns a random query over the input and the named tables.
 func (t table) join(r *rand.Rand, tables []NamedTable) Step {
 	query := joinGrammar.expand(r, "<query>")
 	relations := []string{t.keyed(r), tables[0].Name, tables[1].Name}

@@ -8,25 +8,24 @@ import (
 	"time"
 )
 
-// value is a value as DuckDB casts it from text; nil is NULL. Nested values are
-// JSON.
+// value is a value in the text form that DuckDB can cast; nil is NULL. Nested values are JSON.
 type value *string
 
 func text(s string) value { return &s }
 
-// kind is what a column holds.
+// kind describes the values of a column.
 type kind struct {
-	// duck is the type in files that have types.
+	// duck is the column's DuckDB type in formats that have types.
 	duck string
-	// make makes the value of the n-th record.
+	// make generates the value of the n-th record.
 	make func(r *rand.Rand, n int) string
-	// bare values stand in JSON without quotes.
+	// bare means that the values appear in JSON without quotes.
 	bare bool
-	// formats that can hold it; all when empty.
+	// formats lists the formats that can hold the values; empty means all formats.
 	formats string
 }
 
-// Numbers are such that floats add up exactly, in any order: sums may be compared.
+// kinds has the kinds by name. The floats are chosen to add up exactly in any order, so that sums can be compared.
 var kinds = map[string]kind{
 	"id":    {duck: "BIGINT", bare: true, make: func(_ *rand.Rand, n int) string { return strconv.Itoa(n) }},
 	"k":     {duck: "VARCHAR", make: oneOf("x", "y", "Zürich", "a b", "NULL", "true", "semi;colon", "com,ma", `quo"te`, "it's", `back\slash`, "tab\there")},
@@ -39,7 +38,7 @@ var kinds = map[string]kind{
 	"d":     {duck: "DATE", make: func(r *rand.Rand, _ int) string { return moment(r).Format("2006-01-02") }},
 	"t":     {duck: "TIMESTAMP", make: func(r *rand.Rand, _ int) string { return moment(r).Format("2006-01-02 15:04:05") }},
 	"tz":    {duck: "TIMESTAMP WITH TIME ZONE", make: zoned},
-	"loose": {duck: "VARCHAR", make: loose}, // one value in many is no number
+	"loose": {duck: "VARCHAR", make: loose}, // mostly integers, with an occasional other value
 	"list":  {duck: "BIGINT[]", bare: true, make: list, formats: "json parquet arrow"},
 	"deep":  {duck: "STRUCT(a BIGINT, b VARCHAR[])", bare: true, make: deep, formats: "json parquet arrow"},
 	"day":   {duck: "TIME", make: func(r *rand.Rand, _ int) string { return moment(r).Format("15:04:05") }},
@@ -60,7 +59,7 @@ func oneOf(all ...string) func(*rand.Rand, int) string {
 
 func pick[T any](r *rand.Rand, all ...T) T { return all[r.IntN(len(all))] }
 
-// prose is text that may be empty, and that no dialect likes.
+// prose returns text that may be empty, and that has line breaks, quotes and other characters that need escaping.
 func prose(r *rand.Rand, n int) string {
 	s := phrase(r, n)
 	switch r.IntN(12) {
@@ -74,7 +73,7 @@ func prose(r *rand.Rand, n int) string {
 	return s
 }
 
-// phrase is some pieces in one line.
+// phrase returns a few random pieces on one line.
 func phrase(r *rand.Rand, _ int) string {
 	all := make([]string, r.IntN(6))
 	for i := range all {

@@ -14,7 +14,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// text is a file of records as text, without compression.
+// text returns the uncompressed content of a text file with the given records.
 func (d Dialect) text(columns []Column, rows [][]value) string {
 	var b strings.Builder
 	switch d.Format {
@@ -33,7 +33,7 @@ func (d Dialect) text(columns []Column, rows [][]value) string {
 	return b.String()
 }
 
-// mayEndBare says whether the last record is still one without its end.
+// mayEndBare reports whether the last record would still be read as a record without its line ending.
 func (d Dialect) mayEndBare(s string) bool {
 	s = strings.TrimSuffix(s, d.Ends)
 	return s != "" && !strings.HasSuffix(s, "\n")
@@ -62,7 +62,7 @@ func (d Dialect) csv(b *strings.Builder, columns []Column, rows [][]value) {
 	}
 }
 
-// spell is a value as CSV has it.
+// spell returns a value as it is written in CSV, in the dialect's date format.
 func (d Dialect) spell(c Column, v value) value {
 	layout := map[string]string{"d": isoDates, "t": isoDates + " 15:04:05"}[c.Kind]
 	if v == nil || layout == "" || d.Dates == isoDates {
@@ -83,7 +83,7 @@ func (d Dialect) record(b *strings.Builder, fields []value) {
 		switch {
 		case v == nil && (len(fields) > 1 || d.Null != ""):
 			b.WriteString(d.Null)
-		case v == nil: // an empty line is no record
+		case v == nil: // write "", because an empty line is not a record
 			b.WriteString(d.Quote + d.Quote)
 		case d.Quoted || *v == "" || strings.ContainsAny(*v, d.Delimiter+d.Quote+d.Escape+"\r\n#") || strings.TrimSpace(*v) != *v:
 			b.WriteString(d.Quote + d.escaped(*v) + d.Quote)
@@ -113,7 +113,7 @@ func (d Dialect) json(b *strings.Builder, columns []Column, rows [][]value) {
 	}
 }
 
-// fragment is a value as it stands in JSON. Times have the form of RFC 3339.
+// fragment returns a value as JSON. Times have the form of RFC 3339.
 func fragment(c Column, v value) string {
 	switch {
 	case v == nil:
@@ -131,12 +131,12 @@ func quoteJSON(s string) string {
 	e := json.NewEncoder(&b)
 	e.SetEscapeHTML(false)
 	if err := e.Encode(s); err != nil {
-		panic(err) // a text can always be written
+		panic(err) // encoding a string can't fail
 	}
 	return strings.TrimSuffix(b.String(), "\n")
 }
 
-// pack compresses a file. Half of a gzip file is a member of its own.
+// pack compresses a file. A gzip file gets two members, one for each half.
 func (d Dialect) pack(s string) ([]byte, error) {
 	var b bytes.Buffer
 	var err error
@@ -166,7 +166,7 @@ func fill(w io.WriteCloser, s string, err error) error {
 	return err
 }
 
-// put writes a file, and the folders that it is in.
+// put writes a file, and creates its parent folders.
 func put(path string, data []byte) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err

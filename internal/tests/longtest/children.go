@@ -6,7 +6,8 @@ import (
 	"strings"
 )
 
-// Children returns the PIDs of a process's children. The child of `millrace worker` does its work.
+// Children returns the PIDs of a process's children. Tests need them because `millrace worker` does its work in a
+// child process.
 func Children(parent int) (pids []int, err error) {
 	table, err := exec.Command("ps", "-A", "-o", "pid=", "-o", "ppid=").Output()
 	for line := range strings.Lines(string(table)) {

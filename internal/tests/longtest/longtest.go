@@ -1,6 +1,6 @@
-// Package longtest decides which tests `go test ./...` leaves to `make long`. Tests that
-// build programs or start servers are long, and so are slow tests and the large sizes of others.
-// The variable LONG_TESTS=1 turns them on.
+// Package longtest decides which tests `go test ./...` leaves to `make long`. Long tests are the tests that build
+// programs or start servers, slow tests, and the large sizes of other tests. The variable LONG_TESTS=1 turns them
+// on.
 package longtest
 
 import (

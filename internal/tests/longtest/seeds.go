@@ -7,10 +7,12 @@ import (
 	"sync/atomic"
 )
 
-// seedsGCPercent trades memory for time: a simulation makes much garbage, and keeps a few MB.
+// seedsGCPercent trades memory for time: a simulation creates a lot of garbage, but has only a few MB of live
+// data.
 const seedsGCPercent = 1000
 
-// EachSeed calls try for count seeds from first, on all cores. It stops early if try returns false.
+// EachSeed calls try for count consecutive seeds, starting at first, on all cores. It stops early if try returns
+// false.
 func EachSeed(first uint64, count int, try func(seed uint64) bool) {
 	defer debug.SetGCPercent(debug.SetGCPercent(seedsGCPercent))
 	var taken atomic.Int64

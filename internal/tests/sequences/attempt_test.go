@@ -24,11 +24,12 @@ import (
 type stop struct {
 	name         string
 	needsCluster bool
-	// usesWire makes the stop come before an operation on the output. Otherwise the service holds calls back,
-	// and the stop comes when the batches of all answers have finished. So no answer may be lost.
+	// usesWire makes the tripwire trigger the stop, just before an operation on the output. Otherwise the service
+	// holds calls back, and the stop comes once the batches of all answered calls have finished. In that case no
+	// answer may be lost.
 	usesWire bool
 	strike   func(*trial)
-	after    int // calls or operations
+	after    int // the number of calls or operations before the stop
 }
 
 var stops = []stop{
@@ -43,7 +44,7 @@ var stops = []stop{
 	{name: "kill of the cluster", needsCluster: true, strike: func(t *trial) { t.restart(t.lab.restartCluster) }},
 }
 
-// result is what an attempt has led to.
+// result is the outcome of an attempt.
 type result struct {
 	status     int // -1 after a kill
 	stderr     string
@@ -54,13 +55,13 @@ type result struct {
 
 func (r result) refusal() *pb.Note { return r.summary.GetRefusal() }
 
-// trial is an attempt under way.
+// trial is an attempt in progress.
 type trial struct {
 	*story
 	result
 	client   *process
 	job      *pb.Job // the latest status
-	planned  *stop   // nil once it has struck
+	planned  *stop   // nil once the stop has happened
 	incoming <-chan call
 	held     []call
 	holds    bool
@@ -175,7 +176,7 @@ func (t *trial) unfinished() int {
 	return len(t.answers) - int(t.job.GetStats().GetCounters().GetRecordsOut())
 }
 
-// excuseUnfinished lets the job repeat the calls of this attempt's unfinished batches.
+// excuseUnfinished allows the job to repeat the calls of this attempt's unfinished batches.
 func (t *trial) excuseUnfinished() {
 	t.mayRepeat = max(t.mayRepeat, min(t.unfinished(), t.mayRepeat+t.calls))
 	t.Logf("%d calls may be repeated", t.mayRepeat)
@@ -202,7 +203,7 @@ const hostVariable = "SEQUENCES_HOST"
 
 var canRenameHost = sync.OnceValue(func() bool { return exec.Command("unshare", "-ru", "hostname", "other").Run() == nil })
 
-// startClient starts a command in the user's surroundings, and returns its events.
+// startClient starts a command in the user's environment, and returns its events.
 func (t *trial) startClient(args []string, stderr *strings.Builder) <-chan *pb.Event {
 	t.Logf("on %s, in %s, with TZ=%s: millrace %q", t.host, t.workDir, t.zone, args)
 	p := t.lab.newProcess("program", sure(os.Executable()), append(args, "--events=/dev/stdout")...)

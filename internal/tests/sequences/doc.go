@@ -1,6 +1,6 @@
-// Package sequences tests the second step: what a command does to the result of earlier commands. It runs
-// generated sequences of steps with the real program, and compares the destination with a model after each.
-// It also runs the matrix of all inputs, steps, outputs and modes.
+// Package sequences tests what a command does to the result of earlier commands. It runs generated sequences
+// of steps with the real program, and compares the destination with a model after each step. It also runs the
+// matrix of all inputs, steps, outputs and modes.
 //
 // The rule: after a write has ended, every reader sees exactly the rows that the user meant. Otherwise the
 // write is refused, and changes nothing.
@@ -12,21 +12,24 @@
 //   - lab_test.go runs the processes, and tripwire_test.go kills them.
 //   - matrix_test.go has the matrix, and the list of its allowed refusals.
 //
-// A story is a sequence about one job. The job fails, is interrupted or is killed, and goes on by `retry` or
-// by its key. The rule: the output ends with every record once, and only calls of unfinished batches are repeated.
+// A story is a sequence about one job. The job fails, is interrupted or is killed, and is continued by `retry`
+// or by its key. The rule: the final output has every record once, and only calls of unfinished batches are
+// repeated.
 //
 //   - story_test.go has the steps, and checks the output.
 //   - user_test.go draws the commands, and the changes between them.
 //   - service_test.go answers and counts the job's calls, and has the table of faults.
 //   - attempt_test.go runs one command, and has the table of ways to stop it.
 //
-// A routine is a sequence of --incremental runs. The rule: the output is DuckDB's answer over all records that
-// runs have found. Otherwise the run is refused and changes nothing, and its advice restores the rule.
+// A routine is a sequence of --incremental runs. The rule: the output equals DuckDB's answer over all records
+// that the runs have found. Otherwise the run is refused and changes nothing, and following its advice makes
+// the output right again.
 //
 //   - routine_test.go has the table of jobs, runs them, and checks the output.
 //   - events_test.go has the tables of what happens between two runs.
 //   - inbox_test.go says which records are new.
 //
-// `make sequences routines` runs the full size. A failure prints its commands, and the -rapid.seed that repeats it.
+// `make sequences routines` runs the full size. A failure prints its commands, and the -rapid.seed that repeats
+// it.
 // The tests need Linux.
 package sequences

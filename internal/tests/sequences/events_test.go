@@ -18,7 +18,7 @@ import (
 // event is something that happens between two runs of a routine.
 type event struct {
 	name       string
-	isPossible func(*routine) bool // nil if it always is
+	isPossible func(*routine) bool // nil if the event is always possible
 	happen     func(*routine)
 }
 
@@ -129,7 +129,7 @@ func (d *delivery) finishLine() {
 	}
 }
 
-// keepWriting keeps unfinished lines recent, however slow the test is.
+// keepWriting keeps files with unfinished lines looking recently modified, however slow the test is.
 func (r *routine) keepWriting() {
 	for name, d := range r.files {
 		if d.unfinished != nil {
@@ -158,7 +158,7 @@ func (r *routine) rotate() {
 	r.write(name, &delivery{sales: r.drawSales()})
 }
 
-// replace delivers other records under a name, or corrects the first one.
+// replace delivers different records under an existing file name, or corrects that file's first record.
 func (r *routine) replace() {
 	name, sales := r.anyFile(), r.drawSales()
 	if chance(r.T, 50) {
@@ -168,7 +168,8 @@ func (r *routine) replace() {
 	r.write(name, &delivery{sales: sales})
 }
 
-// deliverCopy adds a file that begins with the records of one that has kept its name.
+// deliverCopy adds a file that begins with the records of an existing file. That file must still have the name
+// that the last run saw.
 func (r *routine) deliverCopy() {
 	if name := r.anyFile(); r.known[name] == r.files[name] {
 		r.write(r.fileName(), &delivery{sales: slices.Concat(r.files[name].sales, r.drawSales())})
@@ -177,7 +178,7 @@ func (r *routine) deliverCopy() {
 
 func (r *routine) canMove() bool { return r.isLocal() && r.hasKnownFile() }
 
-// move continues the routine in a folder that a command makes from the project.
+// move continues the routine in a new folder, which the given program makes from the project's folder.
 func (r *routine) move(program string, flags ...string) {
 	to := filepath.Join(r.dir, r.newName())
 	must(exec.Command(program, append(flags, r.project, to)...).Run())
@@ -196,7 +197,7 @@ func (r *routine) loseStore() {
 	}
 }
 
-// restore puts a backup of the store or the output in place, which lacks the latest run.
+// restore replaces the store or the output with a backup that lacks the latest run.
 func (r *routine) restore(name string) {
 	backup := filepath.Join(r.dir, r.newName())
 	must(exec.Command("cp", "-a", filepath.Join(r.project, name), backup).Run())

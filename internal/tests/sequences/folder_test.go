@@ -17,14 +17,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// lake is the parent of a sequence's output folder. A commit also works beside that folder.
+// lake is the parent of a sequence's output folder. A commit also changes files next to the output folder.
 const lake = "the lake"
 
 // folder is a destination on disk or in a bucket.
 type folder struct {
 	lab      *lab
 	location string
-	commit   int // operations
+	commit   int // the number of operations in a commit
 	files    func() map[string]string
 	put      func(name, content string)
 }
@@ -51,7 +51,7 @@ func buckets(l *lab) func(*rapid.T, string) destination {
 	return func(_ *rapid.T, name string) destination { return l.inBucket(b, name) }
 }
 
-// startWiredBucket starts a bucket whose changes lead over the tripwire.
+// startWiredBucket starts a bucket whose modifying requests pass through the tripwire.
 func (l *lab) startWiredBucket() *storetest.Bucket {
 	b := l.startBucket()
 	changes := storetest.Is(storetest.Write, storetest.Copy, storetest.Delete)
@@ -84,7 +84,8 @@ func (l *lab) inBucket(b *storetest.Bucket, name string) *folder {
 // dataFile matches the names that another tool's pattern would find, also in hidden folders.
 var dataFile = regexp.MustCompile(`\.(parquet|arrow|csv|json|txt)[ls]?(\.gz|\.zst)?$`)
 
-// isStaged reports whether a file is a job's own, and invisible to other tools. It may vanish at any time.
+// isStaged reports whether a file is private to a job, and invisible to other tools. Such a file may vanish at any
+// time.
 func isStaged(name string) bool {
 	return strings.Contains(name, "_millrace") && !dataFile.MatchString(name)
 }

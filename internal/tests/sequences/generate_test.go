@@ -37,7 +37,7 @@ var (
 	times    = &domain{"TIMESTAMP", []string{"2026-01-06 10:00:00", "2026-01-06 10:00:01", null}}
 	booleans = &domain{"BOOLEAN", []string{"true", "false", null}}
 
-	// families are the domains that one column may have on different days.
+	// families groups the domains that the same column may have in different writes.
 	families = [][]*domain{
 		{integers, doubles, decimals, small}, {cities, signs}, {digits, integers}, {times, dates}, {cities, blanks}, {booleans, doubles, cities},
 	}
@@ -54,7 +54,7 @@ type write struct {
 	rows    []row
 	sorts   bool
 	flags   []string // these don't change the rows
-	isLocal bool     // millrace run, and not submit
+	isLocal bool     // it uses millrace run instead of millrace submit
 	locked  []row    // the job sets these rows aside, until a retry
 
 	number  int         // in its sequence
@@ -118,7 +118,7 @@ func below(t *rapid.T, n int) int         { return evenly.Draw(t, "n") * n / 102
 func chance(t *rapid.T, percent int) bool { return below(t, 100) >= 100-percent }
 func pick[T any](t *rapid.T, from ...T) T { return from[below(t, len(from))] }
 
-// drawWrite draws a write. Most writes suit the destination, so that sequences get somewhere.
+// drawWrite draws a write. Most writes suit the destination, so that sequences make progress.
 func (s *sequence) drawWrite(how mode, rows int) *write {
 	s.writes++
 	w := &write{number: s.writes, name: fmt.Sprint("job", s.writes), mode: how, columns: s.drawColumns(), sorts: chance(s.T, 10), isLocal: chance(s.T, 20)}

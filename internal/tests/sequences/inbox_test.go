@@ -18,12 +18,12 @@ type sale struct {
 
 func (s sale) time() string { return fmt.Sprintf("2026-01-31 %02d:%02d:00", s.n%3, s.n%60) }
 
-// delivery is an input file. It stays the same one when it grows or is renamed.
+// delivery is an input file. It keeps its identity when it grows or is renamed.
 type delivery struct {
 	sales      []sale
 	unfinished *sale // only the first half of its line is written
 	isPacked   bool
-	read       int // how many of the sales earlier runs have dealt with
+	read       int // how many of the sales earlier runs have processed
 }
 
 func (d *delivery) content(format string) string {
@@ -58,7 +58,7 @@ type inbox struct {
 
 func (b *inbox) names() []string { return slices.Sorted(maps.Keys(b.files)) }
 
-// forget is the effect of --overwrite, or of another output.
+// forget models the effect of --overwrite, or of switching to another output.
 func (b *inbox) forget() {
 	b.known, b.taken = map[string]*delivery{}, map[string][]sale{}
 	for _, d := range b.files {
@@ -66,7 +66,8 @@ func (b *inbox) forget() {
 	}
 }
 
-// changed returns the known names that have other content, although their earlier file has no other name.
+// changed returns the known file names whose content was replaced. It skips a name whose earlier file still exists
+// under another name.
 func (b *inbox) changed() []string {
 	present := slices.Collect(maps.Values(b.files))
 	return slices.DeleteFunc(b.names(), func(name string) bool {
@@ -74,7 +75,7 @@ func (b *inbox) changed() []string {
 	})
 }
 
-// hasKnownFile reports whether some file is as the last run saw it.
+// hasKnownFile reports whether any file is still as the last run saw it.
 func (b *inbox) hasKnownFile() bool {
 	return slices.ContainsFunc(b.names(), func(name string) bool {
 		d := b.files[name]
@@ -93,7 +94,7 @@ const (
 	replaces // each name has an output file of its own
 )
 
-// take is the effect of a run.
+// take models the effect of a run.
 func (b *inbox) take(p policy) {
 	changed := b.changed()
 	for name, d := range b.files {

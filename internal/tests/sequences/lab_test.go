@@ -29,21 +29,21 @@ import (
 const (
 	// patience is how long a command may take before it counts as hanging.
 	patience = 3 * time.Minute
-	// processVariable has the number of a process. Its programs inherit it.
+	// processVariable is the environment variable with the number of a process. The process's programs inherit it.
 	processVariable = "SEQUENCES_PROCESS"
 	// commandsPerShell bounds a shell's memory, because each command leaves its flags behind.
 	commandsPerShell = 100
 )
 
-// lab has the long-lived processes of one lane: a coordinator, a worker, a shell and Python. They save the
-// start of a process for most commands. A lab runs one command at a time.
+// lab has the long-lived processes of one lane: a coordinator, a worker, a shell and Python. Thanks to them, most
+// commands don't need to start a process. A lab runs one command at a time.
 type lab struct {
 	t                  *testing.T
 	root               string
 	env                []string
 	workerFlags        []string
 	wire               tripwire
-	folders, processes int // how many there have been
+	folders, processes int // how many have been created so far
 
 	listen, gossip, store              string // of the coordinator
 	coordinator, worker, shell, python *process
@@ -56,7 +56,7 @@ func newLab(t *testing.T) *lab {
 	return l
 }
 
-// newFolder makes a working directory. Its name also suits a table or a topic.
+// newFolder makes a working directory. Its name is also valid for a table or a topic.
 func (l *lab) newFolder() string {
 	l.folders++
 	dir := filepath.Join(l.root, fmt.Sprint("s", l.folders))
@@ -95,7 +95,7 @@ func (p *process) kill() { p.signal(syscall.SIGKILL) }
 func (p *process) stop() {
 	if p != nil && p.ProcessState == nil {
 		p.kill()
-		p.Wait() // its status says that it was killed
+		p.Wait() // ignore the error, which only says that it was killed
 	}
 }
 

@@ -44,8 +44,8 @@ func TestMain(m *testing.M) {
 	case "shell":
 		serveCommands(functions)
 	}
-	// By default, the same few sequences run each time; the seed gives kills and a retry.
-	// The command line is parsed afterwards.
+	// By default, run the same few sequences each time. This seed produces kills and a retry. The command line is
+	// parsed afterwards, so it can override these values.
 	must(errors.Join(flag.Set("rapid.checks", "4"), flag.Set("rapid.seed", "500"), flag.Set("rapid.nofailfile", "true"), flag.Set("test.parallel", "8")))
 	os.Exit(m.Run())
 }
@@ -133,7 +133,7 @@ func must(err error) {
 	}
 }
 
-// sure is must for a call that also returns a value.
+// sure is like must, for a call that also returns a value.
 func sure[T any](value T, err error) T {
 	must(err)
 	return value

@@ -30,15 +30,15 @@ import (
 
 var allCells = flag.Bool("all-cells", false, "run the whole matrix, and not a sample")
 
-// refusal is a reason for which cells of the matrix don't run.
+// refusal is a reason why some cells of the matrix don't run.
 type refusal struct {
 	cells   string // a regular expression for "input step output mode"
 	message string // a regular expression
 	reason  string
 }
 
-// allowedRefusals is all that Millrace can't combine. A cell that matches an entry must be refused with the
-// message of one, and every other cell must give the right rows.
+// allowedRefusals lists all combinations that Millrace doesn't support. A cell that matches any entries must be
+// refused with the message of one of them. Every other cell must give the right rows.
 var allowedRefusals = []refusal{
 	{`^pipe .* incremental$`, `can't tell what is new`, "a pipe can't be read twice"},
 	{`^list (filter|group|top|python) .* incremental$`, `--incremental`, "only a program's values are remembered"},
@@ -130,8 +130,8 @@ type cell struct{ input, step, output, mode string }
 func (c cell) names() []string { return []string{c.input, c.step, c.output, c.mode} }
 func (c cell) String() string  { return strings.Join(c.names(), " ") }
 
-// isEndless reports whether the cell ends only as a dry run. The outputs that a dry run leaves alone get their
-// stream from the pipe.
+// isEndless reports whether the cell's job would never end, unless it is a dry run. A dry run doesn't write to
+// some outputs, so those outputs are tested with a stream from a pipe.
 func (c cell) isEndless() bool { return c.mode == "follow" && c.input != "pipe" }
 
 func (c cell) refusals() []refusal {
@@ -153,8 +153,8 @@ func cells() (all []cell) {
 	return all
 }
 
-// sample returns cells that run, with each input, step and mode, and each output on one machine and on a cluster.
-// It adds one cell for each allowed refusal.
+// sample returns a subset of the cells that run. It covers each input, step and mode, and each output both on one
+// machine and on a cluster. It adds one cell for each allowed refusal.
 func sample(all []cell) []cell {
 	rand.New(rand.NewPCG(1, 1)).Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	covered := map[string]bool{}

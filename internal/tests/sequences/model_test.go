@@ -57,12 +57,12 @@ type model struct {
 	isTable, hasKey bool // the key is the column id
 	layout          layout
 	rows            []row
-	// shapers are the writes that have given the destination its columns and types.
+	// shapers are the writes that have determined the destination's columns and types.
 	shapers []*write
 }
 
-// judge says whether a write must be accepted. The program may decide about other columns and types, but if it
-// accepts them, all readers must see the right rows.
+// judge says whether a write must be accepted. The program may accept or refuse different columns and types, but
+// if it accepts them, all readers must see the right rows.
 func (m *model) judge(w *write) verdict {
 	startsAnew := len(m.shapers) == 0 || w.mode == overwrite && !m.isTable
 	hasRows := len(m.rows) > 0
@@ -83,8 +83,8 @@ func (m *model) judge(w *write) verdict {
 	return mustAccept
 }
 
-// judgeRetry says whether a retry must be accepted: it must, while all of the job's output is there and can be
-// told from the rest.
+// judgeRetry says whether a retry must be accepted. It must be accepted as long as all of the job's output still
+// exists, and can be distinguished from other rows.
 func (m *model) judgeRetry(w *write) verdict {
 	own := len(slices.DeleteFunc(slices.Clone(m.rows), func(r row) bool { return r.by != w }))
 	isIntact := own == len(w.rows)-len(w.locked)
@@ -108,7 +108,8 @@ func (m *model) fitsAll(w *write) bool {
 	return !slices.ContainsFunc(m.shapers, func(earlier *write) bool { return !m.fits(w, earlier) })
 }
 
-// fits reports whether a write has the columns of an earlier one, and more only where readers can take them.
+// fits reports whether a write has all columns of an earlier write. Extra columns are allowed only in a folder
+// whose format is not CSV.
 func (m *model) fits(w, earlier *write) bool {
 	if strings.HasPrefix(m.layout.format, "csv") {
 		return slices.Equal(w.columns, earlier.columns)
@@ -148,7 +149,7 @@ func (m *model) competes(r row, w *write) bool {
 	return w.mode == replacePartitions && r.agrees(w.locked[0], m.layout.partitionBy)
 }
 
-// agrees reports whether two rows have equal values in some columns, which are separated by commas.
+// agrees reports whether two rows have equal values in the given comma-separated columns.
 func (r row) agrees(other row, columns string) bool {
 	return !slices.ContainsFunc(strings.Split(columns, ","), func(name string) bool { return r.values[name] != other.values[name] })
 }
@@ -193,7 +194,7 @@ func (c column) equal(want, got string) bool {
 
 func (r row) String() string { return fmt.Sprint(r.values) }
 
-// hasIDsOf reports whether a reader has given the model's rows, whatever their other values are.
+// hasIDsOf reports whether a reader has returned rows with the model's IDs. It ignores the other values.
 func (m *model) hasIDsOf(seen []seenRow) bool {
 	isMissing := func(r row) bool {
 		return !slices.ContainsFunc(seen, func(s seenRow) bool { return s["id"] == r.values["id"] })

@@ -43,7 +43,7 @@ func TestRoutinesOnACluster(t *testing.T) {
 type chore struct {
 	name    string
 	query   string
-	program string // does the query's work on JSON, in its place
+	program string // if set, it replaces the query and does the same work on JSON
 	key     string // of an output table
 	policy  policy
 	flags   []string
@@ -142,7 +142,7 @@ func (r *routine) destination() destination {
 	return &folder{lab: r.lab, commit: 30, files: func() map[string]string { return filesBelow(path) }}
 }
 
-// command draws a spelling of the routine's command.
+// command returns the routine's command, in a random one of its equivalent spellings.
 func (r *routine) command(flags []string) command {
 	c := command{Dir: pick(r.T, r.project, r.project, r.dir, filepath.Join(r.project, "in"))}
 	link := filepath.Join(r.dir, r.newName())
@@ -206,7 +206,7 @@ func (r *routine) follow(n *pb.Note) []string {
 	case remedy.GetDeletesData():
 		r.forget()
 	case !remedy.GetNeedsValue():
-		if n.GetKind() == note.QueryChanged.Name && r.hasState() { // it was made with the old condition
+		if n.GetKind() == note.QueryChanged.Name && r.hasState() { // the state was computed with the old condition
 			r.obstacles = []*note.Kind{note.CarriedDiffers}
 		}
 	default: // another output or key; a key belongs to its output
@@ -219,7 +219,8 @@ func (r *routine) follow(n *pb.Note) []string {
 	return remedy.GetFlags()
 }
 
-// try runs the job once, and checks the rule. Unless the run succeeds, it returns the note that says why.
+// try runs the job once, and checks the rule in the package comment. If the run fails, it returns the note that
+// says why.
 func (r *routine) try(flags []string) *pb.Note {
 	if r.obstacles != nil {
 		return r.tryInVain(flags)
@@ -245,7 +246,7 @@ func (r *routine) try(flags []string) *pb.Note {
 	return waiting
 }
 
-// tryInVain checks that the job is refused, also with --append, and changes nothing.
+// tryInVain checks that the job is refused, even with --append, and changes nothing.
 func (r *routine) tryInVain(flags []string) *pb.Note {
 	before := r.destination().snapshot()
 	o := r.execute(append(pick(r.T, nil, []string{"--append"}), flags...))
@@ -267,7 +268,7 @@ func (r *routine) execute(flags []string) outcome {
 	return o
 }
 
-// note returns the command's note of one of some kinds, or nil.
+// note returns the command's note that has one of the given kinds, or nil.
 func (o outcome) note(kinds ...*note.Kind) *pb.Note {
 	summary := o.summary()
 	for _, n := range slices.Concat(summary.GetJob().GetFailure().GetNotes(), summary.GetJob().GetNotes(), []*pb.Note{summary.GetRefusal()}) {
@@ -279,7 +280,7 @@ func (o outcome) note(kinds ...*note.Kind) *pb.Note {
 }
 
 // kill kills a run, or its worker, before an operation on the output or the store. The model can't tell whether
-// that run counts, so only such events follow for which this doesn't matter.
+// that run has committed, so kill continues only with events for which this doesn't matter.
 func (r *routine) kill(flags []string) {
 	r.keepWriting()
 	c, n, shell := r.command(flags), 1+below(r.T, 3*r.destination().operations()/2), r.lab.readyShell()
@@ -310,7 +311,8 @@ func (r *routine) runTwice(flags []string) {
 	r.keepWriting()
 	first, second, other := r.command(flags), r.command(flags), r.lab.start("shell")
 	defer other.stop()
-	other.run(command{Dir: r.dir, Args: []string{"run", "SELECT 1"}}) // then both shells are equally fast
+	// Warm up the other shell, so that both are equally fast.
+	other.run(command{Dir: r.dir, Args: []string{"run", "SELECT 1"}})
 	ended := make(chan outcome)
 	go func() { ended <- other.run(second) }()
 	a, b := r.lab.readyShell().run(first), <-ended

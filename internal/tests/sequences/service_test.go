@@ -12,7 +12,8 @@ import (
 	"time"
 )
 
-// service answers the calls of a story's job. So it knows which calls were made, whatever Millrace reports.
+// service answers the calls of a story's job. It therefore knows which calls were made, independently of what
+// Millrace reports.
 type service struct {
 	answers map[int][]string // by record
 	serial  int              // the latest answer
@@ -21,7 +22,7 @@ type service struct {
 	mayRepeat int
 }
 
-// fault is a reason for which the calls of a record fail.
+// fault is a reason why the calls for a record fail.
 type fault struct {
 	name string
 	cure func(*story)

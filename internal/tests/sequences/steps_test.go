@@ -18,13 +18,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// destination is a folder or a table, as other tools than Millrace see it.
+// destination is a folder or a table, as tools other than Millrace see it.
 type destination interface {
 	// output is the value of --output.
 	output() string
 	// empty returns the model before the first step.
 	empty() model
-	// operations is about the most operations of a write that the tripwire counts.
+	// operations returns roughly the maximum number of operations that the tripwire counts in one write.
 	operations() int
 	// snapshot returns the content, without the staged output of jobs.
 	snapshot() map[string]string
@@ -188,7 +188,7 @@ func (s *sequence) retry() {
 	must(os.Remove(filepath.Join(s.dir, w.name+".lock")))
 	a := attempt{name: "retry", write: w, args: []string{"retry", w.summary.GetJob().GetId()}, verdict: s.judgeRetry(w), want: s.afterRetry(w)}
 	if s.hasKey && a.verdict != mustAccept {
-		return // two jobs have written one key, and the rule doesn't say which of them wins
+		return // two jobs have written the same key, and it is undefined which one wins
 	}
 	a.kills = a.verdict == mustAccept && chance(s.T, 2*killPercent)
 	s.try(a)
@@ -209,10 +209,10 @@ func (s *sequence) writeWithAnotherTool() {
 	s.counts.add("written by " + tool)
 }
 
-// killPercent is the share of the writes that are killed. A kill costs as much as five other steps.
+// killPercent is the percentage of writes that are killed. A kill takes as long as five other steps.
 const killPercent = 10
 
-// attempt is a command that should lead to a model.
+// attempt is a command, with the model that should result from it.
 type attempt struct {
 	name    string
 	write   *write
@@ -222,7 +222,7 @@ type attempt struct {
 	kills   bool
 }
 
-// try runs a command, checks the rule, and reports whether the command was accepted.
+// try runs a command, checks the rule in the package comment, and reports whether the command was accepted.
 func (s *sequence) try(a attempt) bool {
 	before := s.to.snapshot()
 	var o outcome
@@ -238,7 +238,7 @@ func (s *sequence) try(a attempt) bool {
 	accepted := o.Status == 0 || isPartial
 	switch {
 	case o.Status < 0, accepted && a.verdict == mustRefuse, !accepted && a.verdict == mustAccept:
-		s.Log(o.Stderr) // rapid shrinks a failure only if its message has no IDs or times
+		s.Log(o.Stderr) // log it separately: rapid can't shrink a failure whose message has IDs or times
 		s.Fatalf("%s %s, but has status %d", a.name, a.verdict, o.Status)
 	case accepted:
 		s.model = a.want
@@ -255,8 +255,8 @@ func (s *sequence) try(a attempt) bool {
 	return accepted
 }
 
-// killAndResume kills the process that commits, reads the destination, and lets the job finish. Some local
-// runs are given up instead: the attempt then becomes a new job that overwrites the destination.
+// killAndResume kills the process that commits, reads the destination, and lets the job finish. Some local runs
+// are abandoned instead: the attempt then becomes a new job that overwrites the destination.
 func (s *sequence) killAndResume(a *attempt) outcome {
 	n, shell := 1+below(s.T, s.to.operations()), s.lab.readyShell()
 	victim := s.lab.worker
@@ -289,7 +289,7 @@ func (s *sequence) killAndResume(a *attempt) outcome {
 	return s.millrace(a.args...)
 }
 
-// checkUnfinished checks that a commit that was killed reads as the old rows, the new rows, or an error.
+// checkUnfinished checks that after a killed commit, a reader gets the old rows, the new rows, or an error.
 func (s *sequence) checkUnfinished(want model) error {
 	var seen []seenRow
 	var err error

@@ -17,7 +17,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The default seed draws only the first two targets, so their orders differ.
+// The default seed draws only the first two targets, so the two tests list the targets in different orders.
 func TestStoriesOnOneMachine(t *testing.T) { runStories(t, true, toFile, toTable, toFolder) }
 func TestStoriesOnACluster(t *testing.T)   { runStories(t, false, toFolder, toFile, toTable) }
 
@@ -45,7 +45,7 @@ const (
 	toTable  target = "table"
 )
 
-// records is the size of a story's input. The records are the numbers from 1.
+// records is the size of a story's input. The records are the numbers from 1 to records.
 const records = 8
 
 // story is one job, from its first command until its output is complete.
@@ -61,7 +61,7 @@ type story struct {
 	to      target
 	table   *table
 
-	id         string // empty until a command has told it
+	id         string // empty until a command has printed it
 	isComplete bool
 	wasStopped bool
 	isCutOff   bool // a kill may have left a commit unfinished
@@ -115,7 +115,8 @@ func (s *story) drawTrouble() *stop {
 	return &planned
 }
 
-// goOn starts or continues the job, and follows the advice of refusals. Without trouble, that must complete it.
+// goOn starts or continues the job, and follows the advice of refusals. If no fault or stop is planned, the job
+// must then be complete.
 func (s *story) goOn(planned *stop) {
 	name, args := s.nextCommand()
 	r := s.attempt(args, planned)
@@ -128,7 +129,7 @@ func (s *story) goOn(planned *stop) {
 		s.counts.add(name, "refused with "+kind)
 		name, args = "advice", s.advice(r)
 	}
-	// A commit that was killed is finished first. The records that it lacks need another retry.
+	// A retry first finishes a commit that was killed. The records that this commit lacks need another retry.
 	onlyCommitted := s.isCutOff && r.summary.GetJob().GetState() == pb.JobState_JOB_STATE_PARTIAL
 	wasComplete := s.wasStopped && strings.Contains(r.stderr, "is complete")
 	if s.isComplete = r.status == 0 || wasComplete; !s.isComplete && !r.hadTrouble && !onlyCommitted {
@@ -141,7 +142,7 @@ func (s *story) goOn(planned *stop) {
 	}
 }
 
-// advice returns the command that a refusal asks for. Each refusal needs a reason.
+// advice returns the command that a refusal suggests. It fails the test if the refusal is not justified.
 func (s *story) advice(r result) []string {
 	n := r.refusal()
 	if n.GetKind() != "started_once" || !s.wasStopped {
@@ -182,7 +183,8 @@ func (s *story) misuseKey() {
 	}
 }
 
-// appendAnotherJob adds a row that must stay. Its ID follows those of the records.
+// appendAnotherJob runs another job that adds a row, which must stay in the output. The row's ID is higher than
+// the records' IDs.
 func (s *story) appendAnotherJob() {
 	s.strangers++
 	query := fmt.Sprintf("SELECT %d::BIGINT AS id, 0::BIGINT AS answer%s FROM input LIMIT 1", records+s.strangers, s.code.moreColumns)
@@ -227,8 +229,8 @@ func (s *story) read() (rows []seenRow) {
 	return rows
 }
 
-// checkOutput checks that no record is there twice, and that each has an answer that the service gave for it.
-// The rows of other jobs must be there, and so must all records of a complete job.
+// checkOutput checks that no record appears twice, and that each record has an answer that the service gave for
+// it. The rows of other jobs must be present, and so must all records of a complete job.
 func (s *story) checkOutput() {
 	if s.isCutOff = s.isCutOff && !s.isComplete; s.isCutOff && s.to == toFolder {
 		return // the folder is marked as unfinished, which TestFolder checks

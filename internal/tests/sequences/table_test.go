@@ -28,7 +28,7 @@ func tables(l *lab) func(*rapid.T, string) destination {
 	return func(t *rapid.T, name string) destination { return &table{conn, address, name, chance(t, 40)} }
 }
 
-// startPostgres returns a connection, and an address for jobs that leads over the tripwire.
+// startPostgres returns a connection, and an address for jobs that passes through the tripwire.
 func (l *lab) startPostgres() (*pgx.Conn, string) {
 	address := startServer(l.t, testservers.Postgres)
 	conn := sure(pgx.Connect(l.t.Context(), databaseURL(address)+"&default_query_exec_mode=simple_protocol"))

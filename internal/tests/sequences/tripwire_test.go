@@ -18,8 +18,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// tripwire kills a process just before its nth operation on the destination. An operation is a change of a
-// name on disk, a request that changes a bucket, or a packet for PostgreSQL. The program knows nothing of it.
+// tripwire kills a process just before its nth operation on the destination. An operation is a change of a name on
+// disk, a request that changes a bucket, or a packet for PostgreSQL. The program is unaware of the tripwire.
 type tripwire struct {
 	// watchesFiles makes the kernel report the file operations of processes that start from now on.
 	watchesFiles bool
@@ -36,7 +36,7 @@ func (w *tripwire) arm(n int, folder string, kill func()) {
 	w.left, w.folder, w.kill = n, folder, kill
 }
 
-// disarm reports whether the wire has killed.
+// disarm turns the tripwire off, and reports whether it has killed the process.
 func (w *tripwire) disarm() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -57,15 +57,15 @@ func (w *tripwire) allows() bool {
 	return w.left > 0
 }
 
-// start starts a process. With watchesFiles, the process inherits a seccomp filter from a thread that serves
-// its file operations, and ends with it.
+// start starts a process. With watchesFiles, the process inherits a seccomp filter from a dedicated thread. That
+// thread serves the process's file operations, and ends with the process.
 func (w *tripwire) start(cmd *exec.Cmd) error {
 	if !w.watchesFiles {
 		return cmd.Start()
 	}
 	started := make(chan error)
 	go func() {
-		runtime.LockOSThread() // for good, because a filter can't be removed
+		runtime.LockOSThread() // never unlocked, because a filter can't be removed
 		listener, err := interceptCalls(unix.SYS_RENAMEAT, unix.SYS_RENAMEAT2, unix.SYS_LINKAT, unix.SYS_UNLINKAT)
 		if err != nil {
 			started <- fmt.Errorf("install a seccomp filter: %w", err)
@@ -102,7 +102,8 @@ func interceptCalls(numbers ...uint32) (int, error) {
 	return int(listener), nil
 }
 
-// systemCall is the kernel's struct seccomp_notif. All intercepted calls begin with a folder and a path.
+// systemCall is the kernel's struct seccomp_notif. The first two arguments of each intercepted call are a folder
+// and a path.
 type systemCall struct {
 	id           uint64
 	thread       uint32

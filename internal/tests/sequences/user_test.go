@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/awkward"
 )
 
-// user has the commands and the surroundings of a story's user.
+// user has the commands and the environment of a story's user.
 type user struct {
 	code                          code
 	key                           string
@@ -22,7 +22,7 @@ type user struct {
 
 	limits          map[string]string // by flag
 	unsent          map[string]string // the limits that the job may not have yet
-	version, ticket int               // of the code, and in a variable
+	version, ticket int               // the version of the code, and the value of an environment variable
 
 	workDir, zone, firstZone, host string
 }
@@ -54,7 +54,8 @@ var codes = []code{
 	}},
 }
 
-// script returns the job's command. A command is a text, so another spelling would make another job.
+// script returns the job's command. Commands are compared as text, so a different spelling would make a different
+// job.
 func (s *story) script() string {
 	if s.uploads {
 		return "./call.sh {}"
@@ -62,7 +63,7 @@ func (s *story) script() string {
 	return filepath.Join(s.dir, "call.sh") + " {}"
 }
 
-// limitValues has the values that a story gives to the flags that never make it fail.
+// limitValues has the values that a story may give to flags. None of them makes the job fail.
 var limitValues = map[string][]string{
 	"concurrency": {"1", "2", "3"},
 	"retries":     {"0", "1"},
@@ -136,7 +137,7 @@ func (s *story) spell(name string) string {
 	return folder + name
 }
 
-// nextCommand draws a command that starts or continues the job, and names it.
+// nextCommand draws a command that starts or continues the job, and returns it with a name.
 func (s *story) nextCommand() (name string, args []string) {
 	switch {
 	case !s.hasStarted:

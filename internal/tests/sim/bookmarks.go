@@ -23,7 +23,8 @@ func (w *world) makeIncremental() {
 	}
 }
 
-// checkOnlyRun checks that no other job of the bookmark works, or keeps its progress, while a job finishes a range.
+// checkOnlyRun checks that when a job finishes a range, no other job of the bookmark is running, or can still be
+// resumed.
 func (b *checker) checkOnlyRun(id plan.JobID) {
 	for _, other := range b.durable.Jobs {
 		works := !other.Phase.Over() && other.Settings.Earlier != uint64(id)
@@ -34,7 +35,7 @@ func (b *checker) checkOnlyRun(id plan.JobID) {
 	}
 }
 
-// endsWithPartner reports whether a job has ended at the same moment as the job that it continues, or that continues it.
+// endsWithPartner reports whether a job has ended at the same moment as its predecessor or its successor.
 func (b *checker) endsWithPartner(job *state.Job) bool {
 	ended := func(id plan.JobID) bool { return b.jobs[id] != nil && b.jobs[id].over && b.jobs[id].ended == job.Ended }
 	if earlier := plan.JobID(job.Settings.Earlier); ended(earlier) {
@@ -43,7 +44,8 @@ func (b *checker) endsWithPartner(job *state.Job) bool {
 	return ended(b.jobs[job.ID].continuedBy) && job.Phase == state.PhaseCancelled
 }
 
-// reopenedToAdd is reopened for an incremental job that is done. Only the set-aside records may reach its commit.
+// reopenedToAdd is the variant of checker.reopened for an incremental job that is done. Only the set-aside records
+// may reach the retry's commit.
 func (b *checker) reopenedToAdd(j *jobModel) {
 	b.w.note("retry that adds")
 	old, first := j.stages, 1+slices.IndexFunc(j.stages, stageModel.hasAside)

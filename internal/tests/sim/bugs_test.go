@@ -92,7 +92,7 @@ func TestPlantedBugs(t *testing.T) {
 	}
 }
 
-// runSeeds runs 300 seeds, or until one fails, with further flags for go test.
+// runSeeds runs 300 seeds, and stops at the first failure. The flags are passed to go test.
 func runSeeds(flags ...string) ([]byte, error) {
 	args := append([]string{"test"}, flags...)
 	return exec.Command("go", append(args, "-run", "TestSeeds", "-seeds", "300", "-first", "-timeout", "5m", ".")...).CombinedOutput()

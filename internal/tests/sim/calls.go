@@ -13,17 +13,17 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// This file draws and runs stages of calls. A job has at most one: its scan, or a stage over the
-// records of its scan. Only a pipeline may have two.
+// This file draws and runs stages that make calls. A job has at most one such stage: either its scan, or a stage
+// over the scan's records. Only a pipeline may have two.
 
 // function is a function that all workers have.
 const function = "function:f"
 
 // callsDef defines the calls of a job. Records are numbered within their stage.
 type callsDef struct {
-	slow     map[int]time.Duration // the records that don't take jobDef.perRecord
+	slow     map[int]time.Duration // the call times of the records that differ from jobDef.perRecord
 	bad      map[int]bool          // the records whose calls fail until the job is fixed
-	flaky    map[int]uint32        // the records whose first calls fail, and how many
+	flaky    map[int]uint32        // for each flaky record, how many of its first calls fail
 	perBatch time.Duration         // the time that a batch takes after its calls
 	failed   map[int]bool          // the records that have failed so far, for any reason
 }
@@ -59,7 +59,7 @@ func (w *world) addCalls(d *jobDef) {
 	for range w.maybeNumber(0.6, 1, 6) {
 		d.calls.flaky[w.IntN(records)] = uint32(w.IntN(int(s.Calls.Retries) + 1))
 	}
-	if !d.hangs() { // or the timeout would stop slow records too
+	if !d.hangs() { // otherwise the timeout would stop slow records too
 		for range w.maybeNumber(0.6, 1, 4) {
 			d.calls.slow[w.IntN(records)] = w.between(0, one(w, []time.Duration{time.Second, 5 * time.Second, 10 * time.Second, 2 * time.Minute}))
 		}
@@ -111,7 +111,7 @@ func (a *attempt) positionOf(w *world, record int) int64 {
 	return int64(record)*w.params.recordWidth + int64(a.Range.From-a.start())
 }
 
-// makeCalls sets where an attempt stops, if it does, and returns how long it takes.
+// makeCalls decides whether and where an attempt stops early, and returns how long the attempt takes.
 func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 	d, mayStop := a.def, a.calls().MayStop
 	from, to := a.records(k.w)
@@ -142,7 +142,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 // lateAfter is how long an overdue attempt waits for its call before it releases the later records.
 const lateAfter = 100 * time.Millisecond
 
-// release gives up the records behind an attempt's slow call.
+// release gives up the records that follow an attempt's slow call.
 func (k *worker) release(a *attempt) {
 	if slices.Contains(k.attempts, a) {
 		k.w.note("release")
@@ -151,7 +151,8 @@ func (k *worker) release(a *attempt) {
 	}
 }
 
-// postponed returns the retry that an attempt leaves to a later one, or nil if it makes all calls of a record.
+// postponed returns the retry that an attempt leaves to a later attempt, or nil if this attempt makes all calls
+// for the record.
 func (k *worker) postponed(a *attempt, record int, alwaysFails bool) *workpb.PostponedRetry {
 	failing := a.def.calls.flaky[record]
 	if alwaysFails {

@@ -13,15 +13,16 @@ import (
 
 // This file has the checker's rules for stages of calls.
 
-// callsOnce reports whether neither the world nor the job gives a reason to repeat a successful call.
+// callsOnce reports whether a successful call must never be repeated, because neither the world nor the job gives
+// a reason to.
 func (b *checker) callsOnce(d *jobDef) bool {
 	p := &b.w.params
 	calm := p.steady && !p.onlyOutages || p.faultless && b.w.lost == 0
 	return calm && d.steady() && !d.settings.GetSpeculate()
 }
 
-// isDueRetry reports whether an attempt makes a retry that an earlier one has postponed, or a later retry,
-// and has waited for the pause. Clocks drift a little.
+// isDueRetry reports whether an attempt makes the retry that an earlier attempt has postponed (or a later retry),
+// after the required pause. It allows for some clock drift.
 func (b *checker) isDueRetry(a *attempt, earlier *run) bool {
 	p := earlier.retry
 	return p != nil && a.FirstRetry >= p.Number && b.w.now-earlier.ended >= p.Pause.AsDuration()*9/10
@@ -41,8 +42,8 @@ func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
 	}
 }
 
-// checkRace checks that a range has two leases only if its job allows that. By default, only the stages
-// without the user's code do.
+// checkRace checks that a range has two leases only if its job allows that. By default, only stages without user
+// code allow it.
 func (b *checker) checkRace(l *leader, j *state.Job, g ledger.Grant) {
 	r := plan.RangeOf(g.Lease.Range)
 	byDefault := j.Settings.Speculate == nil && len(j.StagePlan(r.Stage).GetRequires()) == 0
@@ -81,8 +82,8 @@ func (j *jobModel) hasRuns() bool {
 	return slices.ContainsFunc(j.plan.Stages, func(s *workpb.StagePlan) bool { return s.Runs != nil })
 }
 
-// checkFailedRuns checks the bad records of a job with runs and without a limit. Each must be a failed run, and
-// no later stage may combine the other results.
+// checkFailedRuns checks the bad records of a job that runs programs and has no limit. Each bad record must be a
+// failed run. If a later stage combines the results of the runs, the job must fail.
 func (b *checker) checkFailedRuns(j *jobModel, job *state.Job, bad int) {
 	if bad > len(j.def.calls.failed) {
 		b.fail("job %d has %d bad records, but only %d failed runs", job.ID, bad, len(j.def.calls.failed))
@@ -102,7 +103,7 @@ type place struct {
 	stage  uint32
 }
 
-// anchors has the leases with a slot that a leader knows of, until it gets their outcomes.
+// anchors holds the leases that occupy a slot, from when a leader learns of them until it gets their outcomes.
 type anchors map[plan.Fence]place
 
 // note follows the events in which workers report leases.

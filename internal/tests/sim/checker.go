@@ -34,14 +34,14 @@ type checker struct {
 	snapshots map[consensus.Number][]byte // encodings of durable, at entries that may get a snapshot
 	writer    string                      // the coordinator that began the last term
 	terms     []state.Term                // each term, with the number of facts at its start
-	workers   map[plan.WorkerID]bool      // that have joined, and are not forgotten
+	workers   map[plan.WorkerID]bool      // the workers that have joined, and are not forgotten
 	jobs      map[plan.JobID]*jobModel
 	runs      map[plan.JobID][]*run
 	misses    map[plan.JobID]int // the attempts that could not reach a holder
 	ran       map[plan.Fence]bool
 	grants    map[plan.Fence]grant
 	gpus      map[plan.Fence]uint64
-	preempted map[plan.Fence]bool               // leases that were revoked when they could be preempted
+	preempted map[plan.Fence]bool               // leases that were revoked at a time when preemption was allowed
 	reports   map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
 	inputs    map[uint64][][]piece              // of each attempt, by read
 }
@@ -56,17 +56,17 @@ type jobModel struct {
 	done       bool // it succeeded
 	took       time.Duration
 	before     []stageModel // the stages before a retry of dead letters
-	suspended  *jobModel    // the job when a retry of dead letters failed, if the next one continues it
+	suspended  *jobModel    // the job's state after a failed retry of dead letters, if the next retry continues it
 	planBefore *workpb.Plan
-	restarted  bool // for wider types
+	restarted  bool // it has restarted with wider types
 	lostHolder bool
-	crashes    int       // that have counted against it
+	crashes    int       // the crashes that have counted against it
 	expires    plan.Time // the end of its keep time
 	removed    bool      // its client has asked to remove it
 	reading    bool      // its client has begun a slow read, and not finished it
 	overlong   bool      // when it ended, its current stage read more than MaxOutputs outputs
 
-	causes []*pb.Note // of its latest end
+	causes []*pb.Note // the causes of its latest end
 
 	ended       plan.Time
 	continuedBy plan.JobID
@@ -86,7 +86,7 @@ type run struct {
 	kind  plan.Kind
 	class plan.Class             // ClassExpired until its outcome is known
 	read  int64                  // bytes read
-	retry *workpb.PostponedRetry // that it leaves to a later attempt
+	retry *workpb.PostponedRetry // the retry that it leaves to a later attempt
 	hangs bool                   // its range has a record that hangs
 	began moment
 	ended moment // 0 until its outcome is known
@@ -101,7 +101,7 @@ type stageModel struct {
 	input     []uint64 // a hash of each record, if the stage is over records
 	held      bool     // some outputs were written to workers
 	growing   bool     // more records may come
-	rounds    uint32   // that the stage has ended
+	rounds    uint32   // the rounds that the stage has completed
 	earlier   int      // how many ranges were done before the job's last retry
 	wasUndone bool     // a retry has undone set-aside ranges, which still count as finished batches
 }
@@ -154,7 +154,7 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 			b.checkFact(f)
 		}
 	}
-	if b.fault == nil { // else the model has skipped facts
+	if b.fault == nil { // after a fault, the model has skipped facts
 		b.checkStored()
 	}
 	if e.Kind == consensus.StateKept {
@@ -241,7 +241,7 @@ func (b *checker) checkFact(f state.Fact) {
 	}
 }
 
-// checkReopened follows the retry of a job.
+// checkReopened updates the model for the retry of a job.
 func (b *checker) checkReopened(id plan.JobID, f *facts.JobReopened) {
 	job := b.durable.Job(id)
 	if f.Revision != nil && !proto.Equal(job.Settings, f.Revision.Settings) {
@@ -345,9 +345,9 @@ func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 	}
 }
 
-// checkOutage checks a good record that is set aside. If no batch succeeded while it failed, the
-// cause may be an outage, so the next success must give it another attempt. A success after the
-// start of the lease that sets it aside is too late: a LIMIT's later batches wait for that lease.
+// checkOutage checks a good record that is set aside. If no batch succeeded while the record was failing, the
+// cause may be an outage, so the record must get another attempt after the next success. This doesn't apply to a
+// success that comes after the set-aside lease has started, because a LIMIT's later batches wait for that lease.
 func (b *checker) checkOutage(r plan.Range) {
 	runs, delay := b.validRuns(r.Job), b.w.params.latency // the leader learns of an outcome up to delay later
 	first, last, aside := b.w.now, moment(0), moment(0)
@@ -528,7 +528,7 @@ func (j *jobModel) streamed(stage int) bool {
 	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
 }
 
-// validRuns returns a job's attempts, without those whose facts were lost in a failover.
+// validRuns returns a job's attempts, except for attempts whose facts were lost in a failover.
 func (b *checker) validRuns(job plan.JobID) []*run {
 	b.runs[job] = slices.DeleteFunc(b.runs[job], func(r *run) bool { return b.void(r.fence) })
 	return b.runs[job]
@@ -539,7 +539,8 @@ func (b *checker) void(f plan.Fence) bool {
 	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.Basis })
 }
 
-// spent returns the most attempts used at any position. Lost attempts count only above MaxLost.
+// spent returns the highest number of attempts used at any position. Lost attempts count only if there are more
+// than MaxLost.
 func spent(runs []*run, kind plan.Kind, l params) int {
 	lost := tries(runs, kind, func(c plan.Class) bool { return c == plan.ClassExpired })
 	failed := tries(runs, kind, failing)
@@ -554,7 +555,7 @@ func failing(c plan.Class) bool {
 	return !plan.Succeeded(c) && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired && c != plan.ClassCrashed
 }
 
-// tries returns the most attempts at any one position whose class matches.
+// tries returns the highest number of attempts at any one position, counting only attempts whose class matches.
 func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) {
 	type edge struct {
 		stage, by int

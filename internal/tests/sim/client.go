@@ -68,7 +68,8 @@ func (c *client) submit() {
 	c.request(e, c.submitted)
 }
 
-// replaces returns the newest serial job of another client if this job is serial too, or else 0.
+// replaces returns the job that this client's job replaces, or 0. A serial job replaces the newest serial job of
+// another client.
 func (c *client) replaces() (old plan.JobID) {
 	for _, o := range c.w.clients {
 		if o != c && o.def.plan.Stages[0].Cut.GetSerial() && c.def.plan.Stages[0].Cut.GetSerial() {
@@ -189,7 +190,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	retries := c.retries
 	leader.promise(func() {
 		if c.readTo != from || c.over || c.pending || c.retries != retries {
-			return // another poll has read it
+			return // another poll has already read it
 		}
 		if model := c.w.checker.jobs[c.id]; !over && model != nil && model.needsHeld() {
 			c.w.checker.fail("a client gets rows of job %d, which still needs its holders", c.id)
@@ -202,8 +203,8 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	})
 }
 
-// finish sometimes retries the job, removes it, or submits it again, which must change nothing. The
-// client doesn't poll until the answer arrives, so it makes only one of these requests at a time.
+// finish sometimes retries the job, removes it, or submits it again. A repeated submission must change nothing.
+// The client doesn't poll until the answer arrives, so it makes only one of these requests at a time.
 func (c *client) finish() {
 	c.pending = true
 	switch j := c.w.checker.durable.Job(c.id); {
@@ -255,7 +256,7 @@ func (c *client) retry(j *state.Job) {
 // slowRead is how long a slow reader takes. That is longer than the short keep times.
 const slowRead = 70 * time.Second
 
-// readSlowly keeps a reader open until a time, and resumes at each new leader. Open is the leader
+// readSlowly keeps a reader open until a time, and resumes at each new leader. The parameter open is the leader
 // that has the reader now, or nil.
 func (c *client) readSlowly(until moment, open *leader) {
 	model, at := c.w.checker.jobs[c.id], c.w.leader()

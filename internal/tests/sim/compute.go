@@ -268,8 +268,7 @@ func (k *worker) merge(a *attempt) *workpb.Outcome {
 	return o
 }
 
-// collect runs a batch of a stage that reads only outputs. A partition takes the memory of a
-// record.
+// collect runs a batch of a stage that reads only outputs. Each partition takes as much memory as one record.
 func (k *worker) collect(a *attempt) *workpb.Outcome {
 	if most := a.def.memory; most > 0 && int(a.Range.To-a.Range.From) > most {
 		return failure(plan.ClassKilledMemory, "it is too large")

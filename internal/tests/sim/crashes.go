@@ -5,8 +5,8 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// crashed notes that a worker's attempts end in a crash. In a world without faults the leader always
-// learns of the crash, so these attempts can't justify a job's failure. Elsewhere they may be lost.
+// crashed records that a worker's attempts have ended in a crash. In a world without faults, the leader always
+// learns of the crash, so these attempts can't justify a job's failure. In other worlds they may count as lost.
 func (b *checker) crashed(k *worker) {
 	for _, a := range k.attempts {
 		if b.w.params.faultless && a.run.class == plan.ClassExpired {

@@ -49,7 +49,8 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 	}
 }
 
-// checkExpiry checks that a silent worker has no leases. A leader that was frozen extends them.
+// checkExpiry checks that a silent worker has no leases. It skips a leader that has just thawed, because such a
+// leader extends the leases.
 func (b *checker) checkExpiry(l *leader, workers []why.Worker) {
 	lease := b.w.params.ledger.Fleet.Lease
 	if b.w.now <= l.thawed+lease+skew {
@@ -62,8 +63,8 @@ func (b *checker) checkExpiry(l *leader, workers []why.Worker) {
 	}
 }
 
-// checkReplacedLink checks that a process takes over another's name only after a sign of death: the
-// other process is silent, or gossip reports it gone.
+// checkReplacedLink checks that a process takes over another process's name only if the other process seems dead:
+// it is silent, or gossip reports it gone.
 func (b *checker) checkReplacedLink(l *leader, old *link) {
 	k := old.worker
 	gone := func(g ledger.Gossiped) bool {
@@ -105,8 +106,8 @@ func jobOf(f state.Fact) plan.JobID {
 	return 0
 }
 
-// checkRestart checks that a job starts again only once, and only if its client has no rows. All of
-// its work is forgotten here, so an old output that counts later is a fault.
+// checkRestart checks that a job restarts only once, and only if its client has no rows. The model forgets all of
+// the job's work here, so it is a fault if an old output counts later.
 func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
 	hasRows := j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) || b.w.clients[j.def.number].readTo > 0
@@ -158,7 +159,7 @@ func (k *worker) canRun(d *jobDef) bool {
 func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 	busy, details := 0, ""
 	for _, k := range workers {
-		mayPass := k.Free() == 0 || k.Until > 0 // a batch that has come to fit is granted at the next heartbeat
+		mayPass := k.Free() == 0 || k.Until > 0 // a batch that fits by now is granted at the next heartbeat
 		if k.State == pb.WorkerState_WORKER_STATE_READY && mayPass && k.Credit > 0 {
 			busy++
 		}
@@ -267,11 +268,10 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	}
 }
 
-// checkStart records an attempt. It checks that a commit starts only when its inputs are in the
-// log. In a steady world, it checks that only merges and preempted batches run twice, however often
-// the leader changes.
+// checkStart records an attempt. It checks that a commit starts only when its inputs are in the log. In a steady
+// world, it also checks that only merges and preempted batches run twice, no matter how often the leader changes.
 func (b *checker) checkStart(k *worker, a *attempt) {
-	if a.Kind == plan.KindExecute { // it is no attempt at a batch, so its failure excuses nothing
+	if a.Kind == plan.KindExecute { // an executor isn't an attempt at a batch, so its failure excuses nothing
 		a.run = &run{}
 		return
 	}

@@ -99,7 +99,7 @@ func (w *world) endFaults() {
 			continue
 		}
 		if k.frozen && k.index > 0 && w.chance(0.5) {
-			k.lost = true // frozen permanently, while gossip reports it alive
+			k.lost = true // it stays frozen forever, while gossip reports it alive
 			k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 			continue
 		}

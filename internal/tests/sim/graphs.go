@@ -77,8 +77,8 @@ func (w *world) drawReader(readable []uint32) *workpb.StagePlan {
 	return s
 }
 
-// drawTail draws the outcome of a stage that replans: nil, or new stages followed by the old tail.
-// Each attempt makes other stages, and names them in their reasons.
+// drawTail draws the outcome of a stage that replans: nil, or new stages followed by the old remaining stages.
+// Each attempt draws different stages, and puts its ID into their Reason fields.
 func (w *world) drawTail(a *attempt) *workpb.Plan {
 	n := uint32(a.Range.Stage)
 	if len(a.plan.Stages) >= maxStages || w.chance(0.2) {
@@ -144,7 +144,7 @@ func boundsOf(p *workpb.Plan, stage int) (from, to plan.Position) {
 	return 0, startOf(p, uint32(len(p.Fragments)))
 }
 
-// stageHash hashes the names of a plan and of the attempt that made one of its stages.
+// stageHash hashes the name of a plan, and the ID of the attempt that created one of its stages.
 func stageHash(p *workpb.Plan, stage int) uint64 {
 	return dice(planName(p), number(p.Stages[stage-1].Reason))
 }

@@ -18,7 +18,7 @@ import (
 type handover struct {
 	lastJob plan.JobID
 	facts   uint64
-	until   plan.Time       // the leader waits for the missing workers until then
+	until   plan.Time       // when the leader stops waiting for the missing workers
 	missing []plan.WorkerID // workers that have not attached, and that gossip has not reported gone
 }
 
@@ -29,7 +29,7 @@ func newHandover(s *state.State, c ledger.Config, at plan.Time) handover {
 	return handover{lastJob: s.LastJob, facts: s.Facts, until: at.Add(min(c.Grace, c.Fleet.Gone)), missing: slices.Clone(s.Workers)}
 }
 
-// note follows the events that end the wait for a worker.
+// note updates h for the events that end the wait for a worker.
 func (h *handover) note(e ledger.Event) {
 	var found plan.WorkerID
 	switch e := e.(type) {

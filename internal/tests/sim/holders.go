@@ -17,9 +17,9 @@ import (
 
 // This file has the outputs that stay on workers, and the checker's rules for them.
 
-// holding is a worker's part in direct exchanges.
+// holding is a worker's state as a holder of exchanges.
 type holding struct {
-	holds      bool // it keeps the outputs that it may keep
+	holds      bool // it keeps eligible outputs on its own disk
 	portClosed bool // other workers can't reach it
 	files      map[string]bool
 	handedOver map[plan.JobID]bool
@@ -40,7 +40,8 @@ func (w *world) makeHolders() {
 	}
 }
 
-// harmHolder may hit the holder of an attempt's input, or the leader. Faults at random times rarely meet an exchange.
+// harmHolder may inject a fault into the holder of an attempt's input, or into the leader. Faults at random times
+// would rarely hit an exchange.
 func (w *world) harmHolder(a *attempt) {
 	if len(a.Inputs) == 0 || a.Inputs[0].Holder == nil || w.params.faultless || w.params.steady || !w.fails(0.2) {
 		return
@@ -106,7 +107,7 @@ func (k *worker) upload(job plan.JobID, then func()) {
 	})
 }
 
-// handOver sends that order to a worker, and its answer back.
+// handOver sends a HandOver order to a worker, and passes the worker's answer to the ledger.
 func (l *leader) handOver(o ledger.HandOver) {
 	to := l.links[o.Worker]
 	if to == nil || to.session != session.Number(o.Session) {
@@ -143,8 +144,8 @@ func (k *worker) missedHolders(a *attempt) (missed []string) {
 	return missed
 }
 
-// checkLoss checks that a job starts again only once for a lost output, and only if its client has no rows. A
-// closed port or a drain loses nothing.
+// checkLoss checks that a job restarts only once for a lost output, and only if its client has no rows. A closed
+// port or a drain doesn't count as a loss.
 func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
 	b.w.note("lost holder")
@@ -160,7 +161,7 @@ func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 	j.lostHolder = true
 }
 
-// checkHeld follows a finished range whose output may be on a worker.
+// checkHeld updates the model for a finished range whose output may be on a worker.
 func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
 	if f.Output.GetHolder() == nil {
 		return
@@ -172,7 +173,8 @@ func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
 	j.stages[f.Range.Stage-1].held = true
 }
 
-// needsHeld reports whether a stage that is not complete comes after one with held outputs, and reads them.
+// needsHeld reports whether the first incomplete stage, or any later stage, has or reads outputs that are held on
+// workers.
 func (j *jobModel) needsHeld() bool {
 	first := slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })
 	for n := first; n >= 0 && n < len(j.stages); n++ {

@@ -33,7 +33,7 @@ type jobDef struct {
 	passing   int    // the percentage of records that reach the output
 	bad       int    // skipped records per thousand
 	flaws     []flaw // records that break their attempt, in order
-	misfit    int    // this record, from 1, needs a wider type than the planner guesses; 0 for none
+	misfit    int    // the 1-based number of a record that needs a wider type than guessed; 0 for none
 	remote    bool   // it needs a service that has outages
 	fixed     bool   // its flaws were fixed before a retry
 	memory    int    // the most records that fit in memory; 0 for no limit
@@ -41,12 +41,12 @@ type jobDef struct {
 	perRecord time.Duration
 	padding   int    // of an output, in bytes
 	needs     string // a program that only some workers have
-	hidden    int    // workers with this number, modulo 4, don't see the last file; 0 for none
+	hidden    int    // workers whose index modulo 4 equals this can't see the last file; 0 for none
 	milliGPUs uint32 // of its first stage
-	passed    []int  // how many of the first n records pass
+	passed    []int  // passed[n] is how many of the first n records pass
 	skipped   []int
 	submitAt  moment
-	cancelAt  moment // 0 for never, as for pauseAt
+	cancelAt  moment // for both cancelAt and pauseAt, 0 means never
 	pauseAt   moment
 	ends      int // the record with which a serial stage ends; 0 for the last one
 	sink      streamSink
@@ -66,7 +66,7 @@ const (
 	fails   flawKind = iota
 	badData          // fails on every worker
 	hangs
-	kills       // the worker's process
+	kills       // kills the worker's process
 	needsMemory // runs out of memory with fewer than two slots
 	flawKinds
 )
@@ -159,8 +159,8 @@ func (d *jobDef) kills() bool {
 	return slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.kind == kills })
 }
 
-// addMisfit makes half of the jobs without a program pure SQL, and gives most of those a record
-// that needs a wider type.
+// addMisfit turns half of the jobs without a program into pure SQL jobs. Most of these SQL jobs get a record that
+// needs a wider type.
 func (d *jobDef) addMisfit() {
 	roll := dice(uint64(d.number), uint64(d.records), uint64(d.perRecord))
 	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.runsUsersCode() && !d.plan.Stages[0].Cut.GetSerial()
@@ -287,7 +287,7 @@ func (w *world) drawScan(d *jobDef) *workpb.StagePlan {
 func (w *world) drawStages(d *jobDef) []*workpb.StagePlan {
 	first := w.drawScan(d)
 	if d.needs != "" && w.chance(0.5) {
-		first.Requires = []string{d.needs} // otherwise an attempt finds out
+		first.Requires = []string{d.needs} // otherwise the missing program shows only when an attempt runs
 		if d.records%2 == 0 {
 			d.settings.MaxAttempts = 1
 		}
@@ -305,7 +305,7 @@ func (w *world) drawStages(d *jobDef) []*workpb.StagePlan {
 	return list
 }
 
-// sendInstead replaces the two stages of a plan's commit, if it has one, by a send.
+// sendInstead replaces the two commit stages of a plan, if it has them, with a send stage.
 func sendInstead(p *workpb.Plan) {
 	if n := len(p.Stages); p.Stages[n-1].Commits {
 		step := &workpb.Step{Processor: &workpb.Step_Commit{Commit: &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_SEND}}}
@@ -349,7 +349,7 @@ func (w *world) recordsOf(from, to plan.Position) (int, int) {
 type piece struct {
 	Read     uint64 // a hash of its input: the plan, and the outputs of other stages
 	From, To uint32 // source records, or else positions
-	Attempt  uint64 // the lease
+	Attempt  uint64 // identifies the lease
 	Padding  uint64
 }
 

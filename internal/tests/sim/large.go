@@ -12,7 +12,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file has the parts of large jobs: stored specs, file lists, and numbers at their limits.
+// This file has the features of large jobs: stored specs, file lists, and numbers at their limits.
 
 // hugeRecordWidth puts the end of the largest job near the last position that a plan may have.
 const hugeRecordWidth = 1 << 49

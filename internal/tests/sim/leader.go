@@ -30,7 +30,7 @@ type leader struct {
 
 	began         plan.Time
 	lastInherited plan.JobID
-	paidUntil     map[jobStep]plan.Time // the time that each step's permits cover at its rate
+	paidUntil     map[jobStep]plan.Time // for each step, the time until which its granted permits last at its rate
 }
 
 // lead begins a term.
@@ -187,7 +187,7 @@ func jobName(id plan.JobID) string { return output.JobPrefix(uint64(id)) }
 
 func stageName(r plan.Range) string { return output.StagePrefix(uint64(r.Job), r.Stage) }
 
-// work is a lease with its job's context. Its fence and range are values here, to compare them.
+// work is a lease with its job's context. Its fence and range are stored as values, so that they can be compared.
 type work struct {
 	*workpb.Lease
 	Fence   plan.Fence
@@ -218,7 +218,7 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
 		e = ledger.WorkersCordoned{Workers: cordon.Workers}
 	}
 	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.Ending(retry.Job) {
-		return // the coordinator holds a retry until the job's cleanup is done; here the client repeats it
+		return // a real coordinator holds a retry until the job's cleanup is done; here the client repeats it
 	}
 	if s, is := e.(ledger.JobSubmitted); is {
 		if earlier := c.leader.ledger.State().ToContinue(s.Settings); earlier != nil {

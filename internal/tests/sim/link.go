@@ -13,12 +13,12 @@ import (
 type link struct {
 	w          *world
 	worker     *worker
-	life       int // of the worker
+	life       int // the life of the worker's process
 	leader     *leader
 	leaderLife int // the life of the leader's process
 	session    session.Number
 	broken     bool
-	up, down   moment // when the last message arrives
+	up, down   moment // when the last message in each direction arrives
 	heard      moment // when the leader got the last heartbeat
 }
 

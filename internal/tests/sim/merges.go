@@ -16,7 +16,8 @@ func (b *checker) noteBounds(a *attempt, outputs []*workpb.Output) {
 	}
 }
 
-// checkBounds checks that no merge came between the winning attempts of a finished stage.
+// checkBounds checks that all winning attempts of a finished stage have computed their bounds from the same
+// outputs. A merge between two of the attempts would break that.
 func (b *checker) checkBounds(t *stageModel, r plan.Range) {
 	winners := t.between(0, t.width)
 	for _, p := range winners {

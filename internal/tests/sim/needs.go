@@ -20,8 +20,8 @@ const mostGPUs = 2
 // rates has the time between two calls for each rate that a job may have.
 var rates = map[string]time.Duration{"200/s": 5 * time.Millisecond, "5/s": 200 * time.Millisecond, "20/m": 3 * time.Second}
 
-// addNeeds gives some jobs a rate, and a first stage with a warm process that needs cores or GPUs. That step
-// may have its own limits.
+// addNeeds gives some jobs a rate, and a first stage with a warm process that needs cores or GPUs. That stage may
+// have its own limits.
 func (w *world) addNeeds(d *jobDef) {
 	d.settings.Limits.Rate, _ = jobspec.ParseValue[*pb.Rate](one(w, []string{"", "", "", "200/s", "5/s", "20/m"})) // all are valid
 	if !w.chance(0.4) {
@@ -61,7 +61,7 @@ func rateOf(s *facts.Settings, step uint32) *pb.Rate {
 	return s.Limits.GetRate()
 }
 
-// askPermits asks for some calls of an attempt.
+// askPermits requests permits for some calls of an attempt.
 func (k *worker) askPermits(a *attempt) {
 	step := stepOf(a.def.settings, a.Range.Stage)
 	if l := k.link; l != nil && k.machine.Attached() && rateOf(a.def.settings, step) != nil {
@@ -70,8 +70,8 @@ func (k *worker) askPermits(a *attempt) {
 	}
 }
 
-// checkPermit checks that a leader's permits exceed the rate in no period, apart from the slack. An
-// inherited job counts as having had a permit when the term began.
+// checkPermit checks that a leader's permits never exceed the rate by more than the slack. An inherited job is
+// treated as if it had received a permit when the term began.
 func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 	j, now := l.ledger.State().Job(p.Job), l.ledger.Now()
 	if j == nil || j.Reopened > 0 { // its rate has started again
@@ -88,8 +88,8 @@ func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 	}
 }
 
-// checkGPUs checks that a grant has the GPUs that it needs, and that they have room for it. The GPUs of
-// the other leases are taken from their grants, which may be those of an earlier leader.
+// checkGPUs checks that a grant has the GPUs that it needs, and that these GPUs have room for it. It takes the GPU
+// use of the other leases from their grants, which may come from an earlier leader.
 func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
 	need := func(kind plan.Kind, r plan.Range) uint32 {
 		if r.Stage != 1 || kind == plan.KindMerge {

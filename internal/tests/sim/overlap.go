@@ -52,7 +52,7 @@ func (b *checker) checkOrder(j *jobModel, r plan.Range) {
 	}
 }
 
-// checkOverlap checks a job that waits only for its leases: each independent scan must have one.
+// checkOverlap checks a job that waits only for its leases: each of its independent scans must have a lease.
 func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []why.Reason) {
 	if len(reasons) == 0 || reasons[0].Kind != why.Leased || !j.Stages[0].Complete() {
 		return

@@ -20,7 +20,7 @@ type params struct {
 	storeLatency  time.Duration // the longest usual delay of the store
 	snapshotBytes int
 
-	faultless                                          bool          // only the jobs' own data does harm
+	faultless                                          bool          // only the jobs' own data causes failures
 	losesSupervisors                                   bool          // a record that kills a worker's process kills its supervisor too
 	oneCoordinator                                     bool          // there is one coordinator
 	steady                                             bool          // the only fault is one of: leaders die, leaders freeze, gossip is wrong, outages
@@ -88,7 +88,7 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	s.Piece, s.FanIn, s.MergeCost = s.Exchange*int64(s.MaxFiles-1), int64(s.MaxFiles/4+2), s.Exchange%2
 	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
 	c.Grace = w.between(c.Fleet.Lease/2, 2*c.Fleet.Lease)
-	c.StandStill = max(w.between(0, 3*time.Second), timerLag) // or a late timer would count as a suspension
+	c.StandStill = max(w.between(0, 3*time.Second), timerLag) // otherwise a late timer would count as a suspension
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
 	c.Stuck = w.between(2*time.Second, 20*time.Second)
 	c.Race, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)

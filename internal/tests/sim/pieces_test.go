@@ -23,7 +23,7 @@ type exchangeCost struct {
 	producers, merges, consumers int
 	pieces                       int // the outputs in all leases
 	merged                       int64
-	heapBytes                    uint64 // the most that were live
+	heapBytes                    uint64 // the peak size of the live heap
 }
 
 // exchange passes bytes through one exchange, with the default settings and one slot for each worker.

@@ -9,7 +9,8 @@ import (
 
 // This file draws pipelines, and has the checker's model of their queues.
 
-// makePipelines replaces the jobs by ones in which one or two stages of calls run beside the scan.
+// makePipelines replaces the jobs with pipelines, in which one or two stages of calls run at the same time as the
+// scan.
 func (w *world) makePipelines() {
 	for n, c := range w.clients {
 		for !overRecords(c.def.plan, 2) {
@@ -33,7 +34,7 @@ func (w *world) makePipelines() {
 	}
 }
 
-// isFed reports whether a stage reads the records of the previous one while that runs.
+// isFed reports whether a stage reads the previous stage's records while that stage is still running.
 func isFed(p *workpb.Plan, stage int) bool { return stage > 1 && p.Stages[stage-2].Feeds }
 
 // isLimited reports whether a LIMIT can end a stage.
@@ -42,7 +43,8 @@ func isLimited(p *workpb.Plan, stage int) bool {
 	return s.PrefixLimit != nil || s.Feeds && isLimited(p, stage+1)
 }
 
-// failedCalls is the most records that may have failed. A record's number fails in each stage of calls.
+// failedCalls returns the maximum number of records that may have failed. Each failed record number counts once
+// for each stage of calls.
 func (d *jobDef) failedCalls() (n int) {
 	for _, s := range d.plan.Stages {
 		if s.Calls != nil {
@@ -52,7 +54,7 @@ func (d *jobDef) failedCalls() (n int) {
 	return n
 }
 
-// flow gives each consumer the records of its producer's finished prefix, each once.
+// flow passes each record of a producer's finished prefix to its consumer, exactly once.
 func (j *jobModel) flow() {
 	for i := 1; i < len(j.stages) && isFed(j.plan, i+1); i++ {
 		from, to := &j.stages[i-1], &j.stages[i]

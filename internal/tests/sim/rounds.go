@@ -8,7 +8,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// drawRoundEnd draws the stage that repeats some stages after the first state.
+// drawRoundEnd draws the stage that ends a round of an iteration. It repeats the length stages that follow stage
+// before, which computes the initial state.
 func (w *world) drawRoundEnd(before uint32, length int) *workpb.StagePlan {
 	step := &workpb.RepeatStep{
 		Before: before, First: before + 1, After: before + uint32(w.pick(1, length)), Last: before + uint32(length) + 1,
@@ -18,8 +19,8 @@ func (w *world) drawRoundEnd(before uint32, length int) *workpb.StagePlan {
 	return &workpb.StagePlan{Name: "repeat", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true, Steps: steps}
 }
 
-// nextRound follows the end of a round, and reports whether another one begins. The round's work is
-// forgotten then, so an old output that counts later is a fault.
+// nextRound updates the model at the end of a round, and reports whether another round begins. If so, the model
+// forgets the round's work, so it is a fault if an old output counts later.
 func (b *checker) nextRound(j *jobModel, f *facts.RangeDone) bool {
 	step := plan.RepeatOf(j.plan.Stages[f.Range.Stage-1])
 	rounds, result := j.stages[step.Last-1].rounds+1, j.stages[step.After-1]

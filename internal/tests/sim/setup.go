@@ -46,7 +46,7 @@ func (w *world) makeLocal(setup Setup) {
 	w.workers = []*worker{w.lone}
 	p.ledger.Cores = w.maybeNumber(0.5, 1, w.lone.slots)
 	p.drains, p.cordons = 0, 0
-	for _, c := range w.clients { // such a record would end every process, and no coordinator would count it
+	for _, c := range w.clients { // a record that kills would end every process, and no coordinator would count the crash
 		c.def.flaws = slices.DeleteFunc(c.def.flaws, func(f flaw) bool { return f.kind == kills })
 	}
 }
@@ -73,7 +73,7 @@ func (w *world) endLocalWorkers() {
 	}
 }
 
-// mayRun reports whether the setup lets a worker run a stage; nil stands for planning.
+// mayRun reports whether the setup lets a worker run a stage. A nil stage means planning.
 func (k *worker) mayRun(s *workpb.StagePlan) bool {
 	needsOrigin := s == nil || s.Replans || s.Commits
 	return k.w.params.ledger.Planner == "" || needsOrigin == (k == k.w.lone)
@@ -95,8 +95,8 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 	}
 }
 
-// checkCounted checks that the reasons for a wait count the workers that the setup allows. It skips a job
-// whose open stages may need different workers.
+// checkCounted checks that the number of workers in a job's wait reasons equals the number that the setup allows
+// for the job. It skips a job whose open stages may need different workers.
 func (b *checker) checkCounted(j *state.Job, reasons []why.Reason, workers []why.Worker) {
 	if b.w.params.ledger.Planner == "" {
 		return

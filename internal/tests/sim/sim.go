@@ -12,7 +12,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// settleTime is how long a world may take to finish after its faults end, apart from hangTime.
+// settleTime is how long a world may take to finish after its faults end, not counting hangTime.
 const settleTime = 20 * time.Minute
 
 // Outcome is the result of one run.
@@ -65,9 +65,9 @@ func emptyWorld(seed uint64) *world {
 	return w
 }
 
-// hangTime is how long hanging and slow records may block a single slot. Each record runs into the timeout
-// in every attempt of its batch, once per halving, and twice on its own. A client may retry its job
-// once. The limit is fixed before the run, so endless retries still exceed it.
+// hangTime returns how long hanging and slow records may block a single slot. Each such record can time out once
+// in every attempt at its batch, once per halving, and twice as a batch of its own. The total is doubled, because
+// a client may retry its job once. The limit is fixed before the run, so endless retries still exceed it.
 func (w *world) hangTime() (total time.Duration) {
 	for _, c := range w.clients {
 		s := c.def.settings

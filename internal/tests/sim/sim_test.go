@@ -18,7 +18,7 @@ var (
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
-// The first alwaysTwice seeds run twice, and after them one seed in twiceEvery.
+// The first alwaysTwice seeds run twice. After them, one in every twiceEvery seeds does.
 const alwaysTwice, twiceEvery = 300, 50
 
 // setupsOf returns the setups in which a seed runs.

@@ -46,7 +46,8 @@ func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
 	}
 }
 
-// numberResults follows the end of a stage. If the next one is over its records, it gets its width.
+// numberResults updates the model at the end of a stage. If the next stage runs over this stage's records, it sets
+// that stage's input and width.
 func (j *jobModel) numberResults(stage int) {
 	if overRecords(j.plan, stage+1) && !isFed(j.plan, stage+1) && j.stages[stage].width > 0 {
 		j.stages[stage].input = j.def.resultsIn(j.outputsOf(j.plan.Stages[stage].Reads[0]))
@@ -80,7 +81,8 @@ func (t *stageModel) complete() bool {
 	return at == t.width && !t.growing
 }
 
-// cutOff drops the ranges after the prefix that reaches the limit, and reports whether there is one.
+// cutOff finds the prefix of done ranges that reaches the limit, and drops the ranges after it. It reports whether
+// there is such a prefix.
 func (t *stageModel) cutOff(limit int64) bool {
 	at, records, i := plan.Position(0), int64(0), 0
 	for ; i < len(t.done) && t.done[i].from == at; i++ {
@@ -161,7 +163,8 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		t.wasUndone = old[i].wasUndone || old[i].hasAside()
 		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
-				t.done[n].pieces, t.done[n].records = nil, 0 // a real plan's limit has a query after it, which keeps them
+				// In a real plan, a query follows the limit and keeps the records.
+				t.done[n].pieces, t.done[n].records = nil, 0
 			}
 		}
 		j.stages[i] = t
@@ -176,7 +179,8 @@ func (j *jobModel) outputsOf(r *workpb.Read) (list []piece) {
 	return list
 }
 
-// inputCount returns the most outputs that a stage reads that may run now, before any are joined or merged.
+// inputCount returns the largest number of outputs that any currently runnable stage reads. It counts the outputs
+// before any joining or merging.
 func (j *jobModel) inputCount() (most int) {
 	for i := range j.stages {
 		if j.stages[i].complete() || j.awaited(i+1) > 0 {
@@ -191,8 +195,8 @@ func (j *jobModel) inputCount() (most int) {
 	return most
 }
 
-// inputHash returns what an attempt at a stage must have read, apart from its files and its
-// forwarded outputs.
+// inputHash returns the hash of the input that an attempt at a stage must have read. It excludes the attempt's
+// files and forwarded outputs.
 func (j *jobModel) inputHash(stage int) uint64 {
 	h := stageHash(j.plan, stage)
 	for _, r := range readsOf(j.plan, stage) {
@@ -203,9 +207,9 @@ func (j *jobModel) inputHash(stage int) uint64 {
 	return h
 }
 
-// checkStageEnd checks a stage that has just finished. Each forwarded output must have gone to
-// exactly one batch, in order. Once all stages up to their last reader are complete, outputs must be
-// dropped, unless a retry may use them.
+// checkStageEnd checks a stage that has just finished. Each forwarded output must have gone to exactly one batch,
+// in order. Outputs must be dropped once all stages up to their last reader are complete, unless a retry may use
+// them.
 func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	t := &j.stages[r.Stage-1]
 	b.checkBounds(t, r)

@@ -52,7 +52,7 @@ func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 		})
 	case consensus.Save:
 		s.soon(func() {
-			snapshot, err := o.Snapshot(), errStore // the ledger has moved on since it was frozen
+			snapshot, err := o.Snapshot(), errStore // the ledger may have changed since the snapshot was frozen
 			if !s.fails() {
 				data, _ := io.ReadAll(snapshot.Content())
 				s.log[snapshot.Ref().Object()], err = data, nil

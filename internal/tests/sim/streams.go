@@ -18,7 +18,7 @@ import (
 // later keeper. The keeper has no state, so it continues from the sink's mark without a replay.
 
 const (
-	// keeperTick is the time between a keeper's looks at its source.
+	// keeperTick is the interval at which a keeper polls its source.
 	keeperTick = 100 * time.Millisecond
 	// sliceTime is the expected time of a slice. A keeper gives up on an executor after answerWithin.
 	sliceTime, answerWithin = 100 * time.Millisecond, 2 * time.Second
@@ -36,10 +36,11 @@ func recordTime(partition, record int) moment {
 // wall converts a moment for the queue and the clock.
 func wall(m moment) time.Time { return time.Unix(0, int64(m)) }
 
-// slice is consecutive records of one partition.
+// slice is a run of consecutive records of one partition.
 type slice struct{ partition, from, to int }
 
-// answer is the result of one run of a slice. Each run gives other values, which its address stands for.
+// answer is the result of one run of a slice. Real runs may give different values, which the simulation models by
+// comparing answers by address.
 type answer struct {
 	slice
 	name queue.Name
@@ -62,7 +63,7 @@ type keeper struct {
 	clock  *clock.Clock
 	cut    [len(partitions)]int
 	wants  uint32
-	crew   []executor // without its own slot
+	crew   []executor // its executors, not counting its own slot
 
 	heard       moment // when the source last answered
 	silentUntil moment
@@ -75,8 +76,8 @@ type executor struct {
 	lease  *attempt
 }
 
-// keep runs a keeper for a lease of a serial stage. The worker's keeper continues if it had the previous
-// lease. Otherwise a new one fences the others.
+// keep runs a keeper for a lease of a serial stage. If the worker's keeper had the previous lease, it continues.
+// Otherwise a new keeper starts, and fences the earlier keepers.
 func (k *worker) keep(a *attempt) {
 	sink := &a.def.sink
 	p := sink.keeper
@@ -115,7 +116,7 @@ func (p *keeper) tick(a *attempt) {
 	k.later(keeperTick, func() { p.tick(a) })
 }
 
-// connect joins the job's running executors, and lets the ended ones leave.
+// connect adds the job's running executors to the crew, and removes the executors that have ended.
 func (p *keeper) connect() {
 	for _, x := range p.crew {
 		if !slices.Contains(x.worker.attempts, x.lease) {
@@ -190,7 +191,7 @@ func (p *keeper) assign() {
 	}
 }
 
-// send runs a slice on an executor lease. The answer goes to the job's keeper at that time.
+// send runs a slice on an executor lease. The answer goes to whichever keeper the job has when the answer arrives.
 func (p *keeper) send(x executor, got *answer) {
 	w := p.worker.w
 	w.note("remote slice")

@@ -16,10 +16,10 @@ import (
 
 // streamSink is a stream's sink, with what the checker knows about the current keeper's slices.
 type streamSink struct {
-	keeper  *keeper              // the last one to begin
+	keeper  *keeper              // the most recently started keeper
 	next    [len(partitions)]int // the mark: the first record that is not written
 	first   map[queue.Name]*answer
-	running map[queue.Name]bool // it was assigned, and its executor is not lost
+	running map[queue.Name]bool // the slices that are assigned to an executor that is not lost
 }
 
 // begin fences the earlier keepers.
@@ -83,8 +83,8 @@ func (b *checker) checkExecutor(l *leader, v *why.Job) {
 	}
 }
 
-// checkStreamLeases checks that no lease outlasts its job, and that the earlier keepers that have reached
-// a checkpoint in this step go on at their workers.
+// checkStreamLeases checks that no lease outlasts its job. It also checks that each keeper in earlier that has
+// just reached a checkpoint gets its next lease on the same worker.
 func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Event, d *ledger.Decision) {
 	if len(earlier) == 0 {
 		return
@@ -110,7 +110,8 @@ func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Eve
 	}
 }
 
-// hadCredit reports whether a worker had credit before a decision. Another job may have taken the last.
+// hadCredit reports whether a worker had credit before a decision. The decision may have used the last credit for
+// another job.
 func (l *leader) hadCredit(id plan.WorkerID, d *ledger.Decision) bool {
 	k, _ := l.ledger.Worker(id, 0)
 	return k.Credit > 0 || slices.ContainsFunc(d.Orders, func(o ledger.Order) bool {
@@ -119,7 +120,8 @@ func (l *leader) hadCredit(id plan.WorkerID, d *ledger.Decision) bool {
 	})
 }
 
-// mustKeepSlot reports whether a keeper's lease has succeeded, and nothing excuses the loss of its slot.
+// mustKeepSlot reports whether a keeper must keep its slot: its lease has succeeded, and there is no valid reason
+// to take the slot away.
 func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
 	if j == nil || j.Phase.Over() || j.Paused {
 		return false

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// drawUntil draws the end of a new process's allocation; 0 for none. Allocations end only in clusters with
-// drains, and before the faults do.
+// drawUntil draws the time at which a new process's allocation ends; 0 means never. Allocations end only in
+// clusters with drains, and only while faults are still injected.
 func (k *worker) drawUntil() session.Time {
 	if k.w.params.drains == 0 || k.w.lone != nil || !k.w.fails(0.5) {
 		return 0
@@ -24,7 +24,8 @@ func (k *worker) drawUntil() session.Time {
 	return k.clock().Add(life)
 }
 
-// checkTimeLeft checks that only a fresh worker gets a batch that usually outlasts it.
+// checkTimeLeft checks that a worker gets no batch that usually takes longer than the worker has left, unless the
+// worker has only just started.
 func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	w, _ := l.ledger.Worker(g.Worker, 0)
 	r, left := plan.RangeOf(g.Lease.Range), w.Until.Sub(l.ledger.Now())
@@ -40,7 +41,8 @@ func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	}
 }
 
-// checkWanted checks that workers are wanted exactly for slots, and slots only for live jobs.
+// checkWanted checks that the ledger wants workers if and only if it wants slots, and that it wants slots only
+// while a job is live.
 func (b *checker) checkWanted(l *leader) {
 	slots, workers := l.ledger.Wanted(nil, 0)
 	live := slices.ContainsFunc(l.ledger.State().Jobs, func(j *state.Job) bool { return !j.Phase.Over() })

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// Few drawn worlds lose a leader just after a release or a postponed retry. In these, leaders die among many
-// of both, and no call may be repeated.
+// Random worlds rarely lose a leader just after a release or a postponed retry. In this test's worlds, leaders die
+// while many releases and postponed retries happen, and no call may be repeated.
 func TestFailoversRepeatNoCall(t *testing.T) {
 	releases, retries := 0, 0
 	for seed, left := *firstSeed, cmp.Or(*seedCount, 20); left > 0; seed++ {
@@ -27,7 +27,8 @@ func TestFailoversRepeatNoCall(t *testing.T) {
 	}
 }
 
-// addWaits gives many slow and flaky records to the jobs that repeat no call, and reports whether there are any.
+// addWaits gives many slow and flaky records to the jobs that must not repeat a call, and reports whether it has
+// added any.
 func (w *world) addWaits() (added bool) {
 	for _, c := range w.clients {
 		for _, s := range c.def.plan.Stages {

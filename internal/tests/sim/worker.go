@@ -29,14 +29,14 @@ type worker struct {
 	processors   []string
 	speed        float64
 	drift        float64 // of its clock
-	full, broken bool    // its disk is full; all its attempts fail
-	wasFull      bool    // at any time
+	full, broken bool    // full: its disk is full; broken: all its attempts fail
+	wasFull      bool    // its disk has been full at some time
 	lost         bool    // it is frozen or dead permanently
 	twin         *worker // another worker with the same name
 	opinion      pb.GossipOpinion
 
 	supervisor uint64 // 0 while none runs
-	crashes    uint32 // under that supervisor
+	crashes    uint32 // the crashes under that supervisor
 
 	incarnation uint64
 	machine     *session.Machine
@@ -301,7 +301,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
 
-// gossip spreads an opinion of the worker. There is none of a lone worker.
+// gossip spreads an opinion of the worker. There is no gossip about a lone worker.
 func (k *worker) gossip(o pb.GossipOpinion) {
 	if k == k.w.lone {
 		return

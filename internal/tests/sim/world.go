@@ -27,12 +27,12 @@ type world struct {
 	store        *store
 	coordinators []*coordinator
 	workers      []*worker
-	lone         *worker // the one among them in the coordinator's process; nil in a cluster
+	lone         *worker // the worker in the coordinator's process; nil in a cluster
 	clients      []*client
 	checker      *checker
 	lists        map[string][]*workpb.Fragment // the content of file lists, by object
 	held         map[string][]byte             // the content of all outputs that were written to workers, by object
-	lostFiles    bool                          // a process has ended with such outputs
+	lostFiles    bool                          // a process has ended while it held outputs
 }
 
 // scheduled is a scheduled function.
@@ -82,8 +82,8 @@ func (a *agenda) take() scheduled {
 // after schedules a function.
 func (w *world) after(d time.Duration, do func()) { w.agenda.add(w.now+max(d, 0), do) }
 
-// run runs the world until a moment, until done returns true, or until a fault. It returns true in
-// the second case.
+// run runs the world until a moment, until done returns true, or until a fault. It reports whether done has
+// returned true.
 func (w *world) run(until moment, done func() bool) bool {
 	for len(w.agenda.heap) > 0 && w.agenda.heap[0].at <= until && w.checker.fault == nil {
 		p := w.agenda.take()
@@ -96,7 +96,7 @@ func (w *world) run(until moment, done func() bool) bool {
 	return false
 }
 
-// chance is true with a probability.
+// chance returns true with probability p.
 func (w *world) chance(p float64) bool { return w.Float64() < p }
 
 // fails is like chance, but false once the faults have ended.
@@ -110,7 +110,7 @@ func (w *world) between(low, high time.Duration) time.Duration {
 // pick draws a whole number from low to high, both included.
 func (w *world) pick(low, high int) int { return low + w.IntN(high-low+1) }
 
-// one draws one of a list.
+// one draws a random element of a list.
 func one[T any](w *world, list []T) T { return list[w.IntN(len(list))] }
 
 // dice hashes its arguments. Batches use it for results that must not depend on when they run.
@@ -134,14 +134,14 @@ func (w *world) note(kind string, numbers ...uint64) {
 	w.hashes = append(w.hashes, dice(append(numbers, h)...))
 }
 
-// trace writes a line of the trace, if there is a reader.
+// trace writes a line of the trace, if there is a tracer.
 func (w *world) trace(format string, args ...any) {
 	if w.tracer != nil {
 		w.tracer(fmt.Sprintf("%9.4f ", w.now.Seconds()) + fmt.Sprintf(format, args...))
 	}
 }
 
-// process can be killed, frozen and restarted.
+// process is a simulated process, which can be killed, frozen and restarted.
 type process struct {
 	w             *world
 	name          string

@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Incremental returns an incremental job whose plan has its draft.
+// Incremental returns an incremental job whose plan has a draft of the job's bookmark.
 func Incremental(ctx context.Context, b sink.Bookmarks, to *pb.Sink) (*workpb.JobContext, error) {
 	job := &workpb.JobContext{JobId: strings.ToLower(rand.Text()), Spec: &pb.JobSpec{Incremental: true, Sink: to}}
 	draft, err := b.Open(ctx, job)
@@ -33,7 +33,8 @@ func Commit(ctx context.Context, b sink.Bookmarks, job *workpb.JobContext, input
 	return b.Step(job, &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_PLACE})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
 }
 
-// Next returns the number of an output's next commit, or the kind of its refusal.
+// Next returns the number of an output's next commit. If the output is refused, it returns the kind of the
+// refusal.
 func Next(ctx context.Context, b sink.Bookmarks, to *pb.Sink) string {
 	job, err := Incremental(ctx, b, to)
 	if failed, is := errors.AsType[*processor.Failure](err); is && len(failed.Detail.GetNotes()) > 0 {

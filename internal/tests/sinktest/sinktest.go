@@ -14,8 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// Texts returns results with the one column v.
-// Texts returns results with one column of text.
+// Texts returns results with a single text column, v.
 func Texts(values ...string) *sink.Results {
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "v", Type: arrow.BinaryTypes.String}}, nil))
 	b.Field(0).(*array.StringBuilder).AppendValues(values, nil)
@@ -32,8 +31,8 @@ func CollectRejects(to sink.Rejecter) *[]string {
 	return &rejected
 }
 
-// LargeMarks checks that a sink returns its last mark while the base appears, stays, shrinks
-// and disappears.
+// LargeMarks checks that a sink returns its last mark correctly as the mark's large base part appears, stays the
+// same, shrinks and disappears.
 func LargeMarks(t *testing.T, open func() sink.Sink) {
 	writer := open()
 	defer writer.Close()

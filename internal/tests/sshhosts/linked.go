@@ -14,8 +14,8 @@ import (
 // has the program as millrace on its PATH and in its cache. All share /srv, which costs no traffic.
 type Linked struct{ *Hosts }
 
-// StartLinked starts head and a number of nodes, or skips the test if this machine can't. The rate limits each
-// link in each direction. It is a rate of tc, such as "20mbit", or "none".
+// StartLinked starts head and a number of nodes, or skips the test if this machine can't run them. The rate limits
+// each link in each direction. It is in the syntax of tc, such as "20mbit", or "none".
 func StartLinked(t testing.TB, program string, nodes int, rate string) *Linked {
 	t.Helper()
 	return &Linked{start(t, "link-try", program, strconv.Itoa(nodes), rate)}
@@ -40,7 +40,7 @@ func (l *Linked) RootCommand(host string, args ...string) *exec.Cmd {
 // Shared returns the path at which the test sees /srv.
 func (l *Linked) Shared() string { return filepath.Join(l.dir, "srv") }
 
-// Bytes returns what a machine has received and sent so far, with the headers of its packets.
+// Bytes returns the bytes that a machine has received and sent so far, including packet headers.
 func (l *Linked) Bytes(host string) (received, sent int64) {
 	l.t.Helper()
 	table, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/dev", l.firstProcess(host)))

@@ -1,6 +1,6 @@
-// Package sshhosts gives a test the machines of scripts/hosts/ssh-try: head, node1 and node2. A user without
-// root can log in from head to the nodes. They share no home and no /tmp, and only port 22 is open.
-// [StartLinked] gives it those of scripts/hosts/link-try instead, whose links have a limited rate.
+// Package sshhosts gives a test the machines of scripts/hosts/ssh-try: head, node1 and node2. An unprivileged user
+// can log in from head to the nodes. The machines share no home and no /tmp, and only port 22 is open.
+// [StartLinked] instead starts the machines of scripts/hosts/link-try, whose links have a limited rate.
 package sshhosts
 
 import (
@@ -34,7 +34,8 @@ func Start(t testing.TB) *Hosts {
 	return start(t, "ssh-try")
 }
 
-// start runs a script of scripts/hosts, with these arguments between its folder and its command.
+// start runs a script of scripts/hosts. It passes args between the script's folder argument and its command
+// argument.
 func start(t testing.TB, script string, args ...string) *Hosts {
 	t.Helper()
 	longtest.Skip(t)
@@ -73,7 +74,7 @@ func (h *Hosts) check(err error) {
 }
 
 // Command returns a command that the user runs in a machine's home. NAME=VALUE may come before the program. On
-// head, the command's process is the program's, and it sees this machine's /tmp.
+// head, the command's process is the program itself, and it sees this machine's /tmp.
 func (h *Hosts) Command(host string, args ...string) *exec.Cmd {
 	return exec.CommandContext(h.t.Context(), filepath.Join(h.dir, "on"), append([]string{host}, args...)...)
 }
@@ -97,7 +98,7 @@ func (h *Hosts) Home(host string) string { return filepath.Join(h.dir, host, "ho
 // Temp returns the path at which the test sees a node's /tmp.
 func (h *Hosts) Temp(node string) string { return filepath.Join(h.dir, node, "tmp") }
 
-// Write creates an executable file of the user below a machine's home, with its folders.
+// Write creates an executable file below a machine's home, owned by the user. It also creates the parent folders.
 func (h *Hosts) Write(host, name, text string) {
 	h.t.Helper()
 	path := filepath.Join(h.Home(host), name)
@@ -108,7 +109,7 @@ func (h *Hosts) Write(host, name, text string) {
 	}
 }
 
-// firstProcess returns the PID of the process whose namespaces are a machine.
+// firstProcess returns the PID of the process whose namespaces make up a machine.
 func (h *Hosts) firstProcess(host string) int {
 	h.t.Helper()
 	text, err := os.ReadFile(filepath.Join(h.dir, host, "pid"))
@@ -118,7 +119,8 @@ func (h *Hosts) firstProcess(host string) int {
 	return pid
 }
 
-// Processes returns the command lines of the user's processes on a machine, except sshd's, by their PIDs here.
+// Processes returns the command lines of the user's processes on a machine, except for sshd. The keys are the PIDs
+// as the test sees them.
 func (h *Hosts) Processes(host string) map[int]string {
 	h.t.Helper()
 	machine, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/net", h.firstProcess(host)))

@@ -15,17 +15,17 @@ import (
 // package bucket, and fail the test on an error.
 type Bucket struct {
 	*Proxy
-	// Server is the emulator. Its URL is that of another bucket, for a store.
+	// Server is the emulator. Server.URL names a different bucket, which can serve as a store.
 	Server *Server
-	// Name is unique, because a process keeps its clients by the bucket's name.
+	// Name is unique, because a process caches its clients by bucket name.
 	Name string
 
 	t       testing.TB
 	objects objects
 }
 
-// NewBucket starts an emulator for one of Schemes, with an empty bucket. Both end with the test, which is a
-// long test. The emulator of "gs" starts fastest, and that of "az" takes seconds.
+// NewBucket starts an emulator for one of Schemes, with an empty bucket. Both end with the test. Calling it makes
+// the test a long test. The emulator for "gs" starts fastest, and the one for "az" takes seconds.
 func NewBucket(t testing.TB, scheme string) *Bucket {
 	t.Helper()
 	s := NewServer(t, scheme)
@@ -51,7 +51,7 @@ func (b *Bucket) check(err error) {
 	}
 }
 
-// URL returns the location of a key or a pattern, or of the bucket for "".
+// URL returns the location of a key or a pattern. For "", it returns the location of the bucket.
 func (b *Bucket) URL(key string) string {
 	if key != "" {
 		key = "/" + key

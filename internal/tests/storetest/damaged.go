@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Always is the number of reads that see lasting damage.
+// Always is the number of reads to pass to Flip for permanent damage.
 const Always = math.MaxInt
 
 // Damaged is a store whose readers see one changed byte.
@@ -31,7 +31,8 @@ func NewDamaged(s store.Store) *Damaged { return &Damaged{Store: s} }
 // CrossesNetwork returns Distant.
 func (d *Damaged) CrossesNetwork() bool { return d.Distant }
 
-// Flip changes a byte of an object for the next reads that include it. It undoes the earlier Flip.
+// Flip changes a byte of an object, for the given number of reads that include this byte. It replaces any earlier
+// Flip.
 func (d *Damaged) Flip(object string, at int64, reads int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -21,7 +21,7 @@ var ErrFault = errors.New("injected fault")
 type Odds struct {
 	Fail  float64       // a call fails without effect, or a read or list fails midway
 	Lose  float64       // a create or delete takes effect, but returns an error
-	Delay time.Duration // the most latency of a call; half of it precedes the effect
+	Delay time.Duration // the maximum latency of a call; half of it precedes the effect
 }
 
 // Faults is a store that injects random faults. A call's fault depends only on the seed, the

@@ -8,13 +8,12 @@ import (
 	"sync"
 )
 
-// givenPorts holds the ports that FreePorts has tried. It never returns one twice, because a
-// test may restart its server there, and other members of its cluster keep dialing the port.
+// givenPorts holds the ports that FreePorts has tried. FreePorts never returns a port twice, because a test may
+// restart its server on that port, and other members of its cluster keep dialing it.
 var givenPorts sync.Map
 
-// FreePorts returns n unused ports below the ephemeral range. An outgoing connection could
-// take an ephemeral port while its server is down. That includes the server's own client,
-// which would then connect to itself.
+// FreePorts returns n unused ports below the ephemeral range. While a server is down, an outgoing connection could
+// take its port if that were ephemeral. Even the server's own client could, and would then connect to itself.
 func FreePorts(n int) (ports []string, err error) {
 	const from, to, tries = 20_000, 32_000, 100
 	for range tries {

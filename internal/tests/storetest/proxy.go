@@ -19,7 +19,8 @@ import (
 
 // Fault says what the proxy does to a request. The zero value passes it on.
 type Fault struct {
-	// Status answers in the server's place, with Code as the cloud's error code. 503 throttles.
+	// Status is sent instead of the server's response, unless it is 0. Code is the cloud's error code. Status 503
+	// means throttling.
 	Status int
 	Code   string
 	// Drop closes the connection before the server sees the request. Lose closes it when the server has
@@ -32,7 +33,7 @@ type Fault struct {
 	Answered func(*http.Response)
 }
 
-// Proxy stands before an emulator or a web server. It records requests, and injects faults.
+// Proxy sits in front of an emulator or a web server. It records requests, and injects faults.
 type Proxy struct {
 	// Endpoint is the proxy's URL.
 	Endpoint string
@@ -69,7 +70,8 @@ func newProxy(t testing.TB, target, bucket string) *Proxy {
 	return p
 }
 
-// Requests returns the requests since Reset, in the order of arrival: those of the given kinds, or all.
+// Requests returns the requests since Reset, in the order of arrival. If ops are given, it returns only requests
+// of those kinds.
 func (p *Proxy) Requests(ops ...Op) (found []Request) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -111,7 +113,7 @@ func (p *Proxy) Hook(hook func(Request) Fault) {
 	p.hook = hook
 }
 
-// Once injects a fault into the next request that matches. The channel is closed when that arrives.
+// Once injects a fault into the next request that matches. The channel is closed when that request arrives.
 func (p *Proxy) Once(match func(Request) bool, fault Fault) <-chan struct{} {
 	arrived := make(chan struct{})
 	var once sync.Once
@@ -124,8 +126,7 @@ func (p *Proxy) Once(match func(Request) bool, fault Fault) <-chan struct{} {
 	return arrived
 }
 
-// Hold keeps all requests that match from the server, until release. The channel is closed when n have
-// arrived.
+// Hold blocks all matching requests until release is called. The channel is closed when n requests have arrived.
 func (p *Proxy) Hold(n int, match func(Request) bool) (arrived <-chan struct{}, release func()) {
 	released, release := context.WithCancel(p.ended)
 	full := make(chan struct{})
@@ -133,8 +134,8 @@ func (p *Proxy) Hold(n int, match func(Request) bool) (arrived <-chan struct{}, 
 	return full, release
 }
 
-// Gather holds the requests that match until n wait at once, and then closes the channel and lets all pass.
-// A client that sends fewer at once never gets an answer.
+// Gather blocks matching requests until n of them wait at once. It then closes the channel and lets all requests
+// pass. A client that sends fewer than n at once never gets an answer.
 func (p *Proxy) Gather(n int, match func(Request) bool) <-chan struct{} {
 	full := make(chan struct{})
 	p.hold(n, match, full, full)
@@ -162,7 +163,7 @@ func (p *Proxy) hold(n int, match func(Request) bool, full chan struct{}, releas
 }
 
 func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
-	// The server notices that a client has gone only after the request's body.
+	// Read the body first. Only then can the server notice that a client has gone.
 	body, err := io.ReadAll(req.Body)
 	if err != nil {
 		panic(http.ErrAbortHandler)
@@ -226,7 +227,7 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 	panic(http.ErrAbortHandler)
 }
 
-// countingWriter counts bytes before the client can have them.
+// countingWriter counts bytes before it passes them to the client.
 type countingWriter struct {
 	to      io.Writer
 	proxy   *Proxy

@@ -29,7 +29,7 @@ type Request struct {
 	Key string
 	// Offset and Length are the range of a Read. A Length of -1 means to the end.
 	Offset, Length int64
-	// Sent counts the bytes of the request's body, and Bytes those of the response's.
+	// Sent is the size of the request's body, and Bytes is the size of the response's body.
 	Sent, Bytes int64
 	// HTTP is the request itself, without its body. A hook may change its headers.
 	HTTP *http.Request
@@ -38,7 +38,7 @@ type Request struct {
 // String returns the kind, the key and the range.
 func (r Request) String() string { return fmt.Sprintf("%s %q %d+%d", r.Op, r.Key, r.Offset, r.Length) }
 
-// Is matches the requests of some kinds.
+// Is returns a predicate that matches requests of the given kinds.
 func Is(ops ...Op) func(Request) bool {
 	return func(r Request) bool { return slices.Contains(ops, r.Op) }
 }

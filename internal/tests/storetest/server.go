@@ -19,7 +19,7 @@ type emulator struct {
 	args         func(port, dir string) []string
 	env          []string // for the server and its clients
 	createBucket func(endpoint, name string) (objects, error)
-	// A client learns the endpoint, for which %s stands, from a URL's settings or from the environment.
+	// Templates that pass the endpoint (%s) to a client: as a URL's settings, or as an environment variable.
 	settings, endpointEnv string
 }
 

@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Run runs the suite. Each test uses a folder of its own. An object of large bytes must be big
-// enough to need a multipart upload, if the store has those.
+// Run runs the suite. Each test uses a folder of its own. The parameter large is an object size that needs a
+// multipart upload, if the store has multipart uploads.
 func Run(t *testing.T, s store.Store, large int) {
 	for name, test := range map[string]func(tester){
 		"create":             tester.create,
@@ -181,8 +181,8 @@ func (t tester) names() {
 	}
 }
 
-// failedContent checks that a Create whose content fails leaves no object. The error is that of a
-// broken connection, which is easily taken for the end.
+// failedContent checks that a Create leaves no object if reading its content fails. It uses the error of a broken
+// connection, which is easily mistaken for the end of the content.
 func (t tester) failedContent(size int) {
 	broken := io.ErrUnexpectedEOF
 	name := fmt.Sprint("half/", size)

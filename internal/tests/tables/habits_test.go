@@ -9,7 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/cli"
 )
 
-// TestHabits types what users of Spark and DuckDB type. Each command works, or names the way out.
+// TestHabits runs the commands that users of Spark and DuckDB would type. Each command must work, or say what to
+// do instead.
 func TestHabits(t *testing.T) {
 	u := newUser(t)
 	u.write("a.csv", "id,day\n1,x\n")

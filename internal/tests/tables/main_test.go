@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestMain makes the test's binary act as the program unless it gets the flags of a test. That also holds for
-// the copies that `run --ssh` starts on its hosts.
+// TestMain makes the test binary act as the program, unless it gets test flags. This also works for the copies
+// that `run --ssh` starts on its hosts.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && !strings.HasPrefix(os.Args[1], "-test.") {
 		cli.Main()
@@ -32,7 +32,7 @@ type user struct {
 	env []string // in addition to the test's own
 }
 
-// newUser begins a long test, which runs beside others.
+// newUser begins a long test, which runs in parallel with others.
 func newUser(t *testing.T) *user {
 	longtest.Skip(t)
 	t.Parallel()
@@ -61,14 +61,14 @@ func (u *user) write(name, text string) {
 	u.check(os.WriteFile(u.path(name), []byte(text), 0o644))
 }
 
-// command returns a command of the program that has not started.
+// command returns a command that runs the program. It doesn't start the command.
 func (u *user) command(args ...string) *exec.Cmd {
 	self, err := os.Executable()
 	u.check(err)
 	return u.program(self, args...)
 }
 
-// program is command for any program.
+// program is like command, for any other program.
 func (u *user) program(name string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(u.Context(), name, args...)
 	cmd.Dir, cmd.Env = u.dir, append(os.Environ(), u.env...)

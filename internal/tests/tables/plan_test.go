@@ -28,7 +28,7 @@ type shop struct {
 	Answers   [][]string // the IDs that pass each of the filters
 }
 
-// filters are conditions on the table facts, each with the number of its four files that are skipped.
+// filters are conditions on the table "facts". Each says how many of the table's four files it skips.
 var filters = []struct {
 	condition      string
 	delta, iceberg int
@@ -134,7 +134,7 @@ func (s shop) refusals() {
 	}
 }
 
-// filters compares answers with DuckDB's over the same rows, and counts the skipped files.
+// filters compares the filters' answers with DuckDB's answers over the same rows, and counts the skipped files.
 func (s shop) filters() {
 	for i, f := range filters {
 		for table, skipped := range map[string]int{"facts": f.delta, s.url("facts"): f.iceberg} {
@@ -148,7 +148,7 @@ func (s shop) filters() {
 			}
 		}
 	}
-	// Each read of a table needs other files.
+	// Each read of the table needs different files.
 	s.gives("0 39", "run", "SELECT id FROM 'facts' WHERE id = 0 UNION ALL SELECT id FROM 'facts' WHERE id = 39")
 	s.gives("0 39", "run", "--sql", "SELECT id FROM 'facts' WHERE id = 0", "--sql", "FROM input UNION ALL SELECT id FROM 'facts' WHERE id = 39")
 }
@@ -196,7 +196,7 @@ func (s shop) incremental() {
 	s.millrace("run", "--incremental", totals, "-o", "totals/")
 	s.gives("10", "run", "FROM 'totals'")
 
-	// The table is restored from a backup, and reaches the bookmark's version in another way.
+	// The table is restored from a backup, and reaches the bookmark's version through different commits.
 	s.copyUpTo("restored", 1)
 	job := []string{"run", "--incremental", "--json", "FROM input", "restored", "-o", "of_restored/"}
 	s.millrace(job...)
@@ -300,7 +300,7 @@ func (s shop) cluster() {
 	s.refused("--data-root", submit(s.url("facts"))...)
 }
 
-// start starts a server, and returns the keys and values that it prints, up to a key.
+// start starts a server, and returns the keys and values that it prints, up to and including the key last.
 func (u *user) start(last string, args ...string) map[string]string {
 	return u.startCommand(last, u.command(args...))
 }

@@ -58,7 +58,7 @@ func sortedLines(text string) string {
 
 func (c client) table(name string) string { return c.url + "?table=" + name }
 
-// agrees runs a job, whose rows must be those of a query in psql. It returns the job's messages.
+// agrees runs a job, and checks that its rows equal the result of a query in psql. It returns the job's messages.
 func (c client) agrees(query string, args ...string) string {
 	c.Helper()
 	e := c.succeed(c.command(args...))
@@ -78,7 +78,8 @@ func (c client) types() {
 		c.Errorf("the rows came back as\n%s\nbut were\n%s", got, want)
 	}
 
-	// A new table has a type of the same kind, or jsonb for an array, unless a note has named the column.
+	// In a new table, each column gets a type of the original category, or jsonb for an array. Any exception must
+	// be named in a note.
 	c.millrace("run", "FROM input", "types.parquet", "-o", c.table("created"))
 	for column := range strings.FieldsSeq(c.psql(`
 		SELECT a.attname FROM pg_attribute a JOIN pg_type at ON at.oid = a.atttypid JOIN pg_attribute b USING (attname) JOIN pg_type bt ON bt.oid = b.atttypid
@@ -208,8 +209,8 @@ func (c client) newRows() {
 	c.gives("1,6", "run", "FROM input", "rows")
 }
 
-// killedWorker changes a table of three ranges of pages while a job reads it. A policy stops the job's
-// connections at each row while the test holds a lock.
+// killedWorker changes a table with three page ranges while a job reads it. While the test holds a lock, a row
+// security policy blocks the job's connections at every 1,000th row.
 func (c client) killedWorker() {
 	c.psql(`CREATE UNLOGGED TABLE t WITH (fillfactor = 10) AS SELECT i AS id, 0 AS version, repeat('x', 500) AS text FROM generate_series(1, 5000) i;
 		CREATE USER reader PASSWORD 'secret'; GRANT SELECT ON t TO reader; ALTER TABLE t ENABLE ROW LEVEL SECURITY;
@@ -247,7 +248,7 @@ func (c client) killedWorker() {
 		c.psql("UPDATE t SET version = version + 1; DELETE FROM t WHERE id % 97 = version; INSERT INTO t SELECT id + 10000, version FROM t LIMIT 9")
 		if kills {
 			c.check(victim.Process.Kill())
-			_ = victim.Wait() // it reports the signal
+			_ = victim.Wait() // the error only reports the signal
 			killed := time.Now()
 			c.start("name", worker("spare", "=SECRET?read=true")...)
 			awaitReader(killed)

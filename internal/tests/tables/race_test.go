@@ -21,7 +21,8 @@ import (
 
 const racingJobs = 8
 
-// racer is one of the jobs. Its requests to the bucket of a Delta table, or to Iceberg's catalog, pass its own proxy.
+// racer is one of the racing jobs. Its requests to a Delta table's bucket, or to Iceberg's catalog, pass through
+// its own proxy.
 type racer struct {
 	*writer
 	proxy *storetest.Proxy
@@ -33,8 +34,8 @@ func isCommit(r storetest.Request) bool {
 	return isLog || strings.HasSuffix(r.Key, "/tables/t") && r.HTTP.Method == http.MethodPost
 }
 
-// The jobs are held until all have sent their first commit. Of each kind of job, one is then killed before the server
-// gets its request, and one when the server has taken its commit. Their users repeat the command.
+// The jobs are held until all have sent their first commit. Then two jobs of each kind are killed: one before the
+// server gets its request, and one after the server has accepted its commit. Their users repeat the command.
 func eightJobsCommitAtOnce(w *writer) {
 	server, table := w.onServer()
 	w.millrace("run", "-o", table, "--output-format", w.format(), "SELECT 0::BIGINT AS id")
@@ -79,7 +80,8 @@ func (w *writer) behindProxy(server, table string) (racer, string) {
 	return r, strings.Replace(table, w.catalog, strings.TrimPrefix(r.proxy.Endpoint, "http://"), 1)
 }
 
-// startOtherWriter returns once that writer has committed. The function stops it, and returns the number of its rows.
+// startOtherWriter starts another program that writes to the table, and waits for its first commit. The returned
+// function stops the writer, and returns the number of rows that it has written.
 func (w *writer) startOtherWriter(table string) (stop func() string) {
 	other := w.others("beside", table)
 	other.Stderr = os.Stderr
@@ -152,7 +154,7 @@ func (r racer) race(n int, arrived *sync.WaitGroup) {
 	}
 }
 
-// The stream is killed before the server gets its first rows, and again when the server has taken later ones.
+// The stream is killed before the server gets its first rows, and again after the server has accepted later rows.
 func killedStreamContinues(w *writer) {
 	if !*withKafka {
 		w.Skip("it needs -kafka")
@@ -178,8 +180,8 @@ func killedStreamContinues(w *writer) {
 	w.verify()
 }
 
-// killAtCommit runs a stream until a commit with new rows. That is not the first commit, which is its bookmark's, nor
-// the second one of round 1, which round 0 has left undone.
+// killAtCommit runs a stream, and kills it at its first commit with new rows. It skips the very first commit,
+// which is for the bookmark. In round 1 it also skips the second commit, which round 0 has left unfinished.
 func (r racer) killAtCommit(stream *exec.Cmd, round int) {
 	var commits atomic.Int32
 	started := make(chan *exec.Cmd, 1)

@@ -42,7 +42,8 @@ func (r *readings) chosen(names ...string) []string {
 	return names
 }
 
-// read runs a job, whose result must have the rows of a query over the other readers' tables. It returns the job's log.
+// read runs a job, whose result must equal the result of the query want over the other readers' tables. It returns
+// the job's log.
 func (r *readings) read(u *user, want string, args ...string) string {
 	u.Helper()
 	return r.readBy(u, func(args ...string) ending { return u.succeed(u.command(args...)) }, want, args...)
@@ -82,7 +83,7 @@ func TestTablesGiveTheRowsOfOtherReaders(t *testing.T) {
 	}
 }
 
-// local reads in another time zone, which must not move the instants that Spark stores without one.
+// local reads in another time zone. That must not shift the instants that Spark stores without a zone.
 func (r *readings) local(u *user) {
 	for _, name := range r.all {
 		r.read(u, "FROM "+name, "--time-zone", "Asia/Tokyo", "FROM input", "tables/"+name)
@@ -100,7 +101,8 @@ func (r *readings) split(u *user) {
 	}
 }
 
-// joined gives each table a source beside it, so that it is loaded, or read at each scan.
+// joined reads each table in a job that has another main source, so that the table is either loaded or read at
+// each scan.
 func (r *readings) joined(u *user) {
 	u.write("one.csv", "one\n1\n")
 	for _, name := range r.chosen("sparse", "delta_renamed") {
@@ -135,7 +137,7 @@ func (r *readings) fromBucket(u *user) {
 			u.Errorf("the job has fetched %d bytes of %d, and so has hardly skipped row groups", b.Bytes(), all)
 		}
 	}
-	// A and b have swapped their names, and old files have another column named again.
+	// The columns a and b have swapped their names. In old files, the name "again" belongs to a different column.
 	const swapped = "SELECT b, point.x FROM %s WHERE a > 1005 AND again IS NULL"
 	r.read(u, fmt.Sprintf(swapped, "evolved"), fmt.Sprintf(swapped, "input"), b.URL("evolved"))
 	joined := "SELECT id FROM %s WHERE id IN (SELECT id + 1 FROM %s WHERE " + someRows("sparse") + ")"
@@ -178,7 +180,8 @@ def add(row):
 	u.refused("a program can't get them", "run", "--table", "t=tables/sparse", "--command", "cat", ":::", "a")
 }
 
-// badRows sets rows aside that lie between deleted ones. A wrong position would lose or name a neighbour.
+// badRows sets aside rows that lie between deleted rows. With a wrong position, the job would lose or report a
+// neighbouring row.
 func (r *readings) badRows(u *user) {
 	u.write("bad.py", "def check(row):\n    assert row['id'] % 100 != 1\n    return {'id': row['id']}\n")
 	const failing = "SELECT id FROM input WHERE CASE WHEN id % 100 = 1 THEN error('bad') ELSE true END"

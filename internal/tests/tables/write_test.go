@@ -29,8 +29,8 @@ type writer struct {
 
 var withKafka = flag.Bool("kafka", false, "also stream from Kafka, which waits for two checkpoints")
 
-// TestWriting runs each test for Delta and for Iceberg. They share a catalog, which is slow to start.
-// make tables adds Kafka, and Spark as one more reader.
+// TestWriting runs each test for Delta and for Iceberg. The tests share a catalog, which is slow to start. `make
+// tables` adds Kafka, and Spark as one more reader.
 func TestWriting(t *testing.T) {
 	u := newUser(t)
 	u.check(os.Mkdir(u.path("warehouse"), 0o700)) // a worker's data root must exist
@@ -66,7 +66,7 @@ func (w *writer) into(name string, args ...string) []string {
 	return append([]string{"run", "-o", w.table(name)}, args...)
 }
 
-// creating is into for a table that may not exist.
+// creating is like into, for a table that may not exist yet.
 func (w *writer) creating(name string, args ...string) []string {
 	if w.isDelta() {
 		args = append(args, "--output-format", "delta")
@@ -74,12 +74,12 @@ func (w *writer) creating(name string, args ...string) []string {
 	return w.into(name, args...)
 }
 
-// expect notes that a table should have a query's rows, also under some filters.
+// expect records that a table should have the rows of a query, both unfiltered and with each of the filters.
 func (w *writer) expect(table, query string, filters ...string) {
 	w.checks = append(w.checks, table, query, strings.Join(filters, ";"))
 }
 
-// verify lets the other readers check what is expected.
+// verify has the other readers check the recorded expectations.
 func (w *writer) verify() {
 	w.Helper()
 	if differences := w.succeed(w.others(append([]string{"check"}, w.checks...)...)).out; differences != "" {
@@ -119,7 +119,7 @@ func othersReadWhatIsWritten(w *writer) {
 	}
 	w.expect(w.table("parts"), want, "place = 'a/b é'", "place IS NULL", "day = '2026-01-02'")
 
-	// The statistics of Arrow's writer lack the empty text, and very long ones.
+	// Arrow's writer omits empty and very long strings from its statistics.
 	const texts = "SELECT ['', 'a', 'b'][range + 1] AS short, ['a', 'b', repeat('z', 5000)][range + 1] AS long FROM range(3)"
 	w.millrace(w.creating("texts", "--row-group-size", "2", texts)...)
 	w.expect(w.table("texts"), texts, "short = ''", "long > 'y'")
@@ -220,7 +220,7 @@ func retriesLeaveEachRowOnce(w *writer) {
 	w.verify()
 }
 
-// The log keeps a writer's epoch when another program takes its rows away.
+// A table's log keeps a writer's epoch even after another program has removed that writer's rows.
 func setBackTableIsRefused(w *writer) {
 	for _, name := range []string{"a", "b"} {
 		w.write("in/"+name+".csv", "id\n1\n")

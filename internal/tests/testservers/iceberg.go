@@ -13,8 +13,9 @@ import (
 // Iceberg starts Apache Iceberg's REST catalog, without namespaces. Millrace names a table in it as
 // iceberg://ADDRESS/NAMESPACE/TABLE, and other clients connect to http://ADDRESS.
 //
-// New tables get the folder WAREHOUSE/NAMESPACE/TABLE. The warehouse is a path or a URL; if it is empty, it is
-// in the server's own folder. The catalog never touches it: a table's metadata is in its memory, and in no file.
+// New tables get the folder WAREHOUSE/NAMESPACE/TABLE. The warehouse is a path or a URL, and defaults to a
+// place in the server's own folder. The catalog never accesses the warehouse: it keeps each table's metadata
+// only in memory.
 func Iceberg(warehouse string) (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {

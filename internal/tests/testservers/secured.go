@@ -31,7 +31,7 @@ type Secured struct {
 	Certificates string
 	// Logins is the address that needs TLS with SCRAM or OAuth.
 	Logins string
-	// TokenURL gives tokens for client credentials. The client's ID is its user.
+	// TokenURL issues tokens for client credentials. The client ID is the user's name.
 	TokenURL string
 	// TokenSeconds is how long new tokens last. The broker closes a connection whose token has expired.
 	TokenSeconds atomic.Int64
@@ -112,10 +112,10 @@ func (s *Secured) giveToken(w http.ResponseWriter, r *http.Request) {
 // ends with * is a prefix.
 type Right string
 
-// ToRead returns the least rights for reading a topic.
+// ToRead returns the minimum rights for reading a topic.
 func ToRead(topic string) []Right { return []Right{Right("Read Topic " + topic)} }
 
-// ToWrite returns the least rights for writing to a topic, if it and millrace-progress exist.
+// ToWrite returns the minimum rights for writing to a topic, provided that the topic and millrace-progress exist.
 func ToWrite(topic string) []Right {
 	return []Right{Right("Write Topic " + topic), "Read Topic millrace-progress", "Write Topic millrace-progress", "Write TransactionalId millrace-*"}
 }
@@ -128,7 +128,7 @@ func (s *Secured) AddUser(ctx context.Context, user string, rights ...Right) (ce
 			return "", err
 		}
 	}
-	// The broker applies changes in order, so an ACL that it shows proves that it has the passwords.
+	// The broker applies changes in order, so once it lists an ACL, it also has the passwords.
 	for _, right := range append([]Right{Right("Describe Group " + user)}, rights...) {
 		if err := s.grant(ctx, user, right); err != nil {
 			return "", fmt.Errorf("grant %s: %w", right, err)
@@ -137,7 +137,7 @@ func (s *Secured) AddUser(ctx context.Context, user string, rights ...Right) (ce
 	return s.Issue(user)
 }
 
-// grant returns when the broker applies the right.
+// grant gives a user a right, and waits until the broker has applied it.
 func (s *Secured) grant(ctx context.Context, user string, right Right) error {
 	words := strings.Fields(string(right))
 	operation, err := kmsg.ParseACLOperation(words[0])

@@ -102,7 +102,8 @@ func Kafka() (*Server, error) {
 	return startKafka(func(string) (listeners, settings string, err error) { return "", "", nil })
 }
 
-// startKafka starts a broker. The function gets its folder, and returns more listeners, each after a comma, and more settings.
+// startKafka starts a broker. The function more gets the broker's folder. It returns additional listeners, each
+// preceded by a comma, and additional settings.
 func startKafka(more func(folder string) (listeners, settings string, err error)) (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {

@@ -43,7 +43,7 @@ type strip struct {
 	Tips               []tip
 }
 
-// tip is the text for a part of the strip under the pointer.
+// tip is the tooltip for a part of the strip.
 type tip struct {
 	X, Width int
 	Text     string
@@ -54,7 +54,7 @@ func (r room) strip(cells []*pb.StripCell) strip {
 	for i, cell := range cells {
 		x := i * cellWidth
 		done := x + scale(float64(cell.GetDone()), 1, cellWidth)
-		if cell.GetRunning() > 0 { // a small batch in a large input stays visible
+		if cell.GetRunning() > 0 { // keep a small batch in a large input visible
 			running := max(scale(float64(cell.GetRunning()), 1, cellWidth), min(len(cells)/40+1, cellWidth))
 			done = min(done, x+cellWidth-running)
 			s.Running.add(done, done+running)
@@ -99,7 +99,7 @@ type timeline struct {
 }
 
 type timelineWorker struct {
-	Name string               // empty for all further workers together
+	Name string               // empty for the row that combines all remaining workers
 	Rows []map[string]*dashes // by CSS class
 }
 

@@ -89,7 +89,7 @@ func jobCharts(d *pb.JobDetail) []chart {
 		}
 		to = "end"
 	}
-	// A batch counts where it ends, so a point with few batches would show only noise.
+	// A batch is counted at the time when it ends, so a point that covers few batches would show only noise.
 	smooth, weight := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints)), measure(perBatch)
 	if job.GetFollows() {
 		smooth, weight = maxPoints, func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) }
@@ -122,7 +122,8 @@ func jobCharts(d *pb.JobDetail) []chart {
 	wanted := means(samples, maxPoints, (*pb.JobSample).GetWantedSlots, perColumn)
 	note, limitName := "busy", "wanted"
 	if most := slices.Max(wanted); most > 3*slices.Max(means(samples, maxPoints, (*pb.JobSample).GetBusySlots, perColumn)) {
-		note, limitName, wanted = "busy, up to "+amount(most)+" wanted", "", nil // its line would flatten the other
+		// Omit the line of wanted slots, which would flatten the line of busy slots.
+		note, limitName, wanted = "busy, up to "+amount(most)+" wanted", "", nil
 	}
 	c := draw("Slots", note, maxPoints, (*pb.JobSample).GetBusySlots, perColumn, wanted, amount)
 	c.LimitName = limitName

@@ -2,13 +2,13 @@ package page
 
 import pb "github.com/millrace/millrace/api/millracev1"
 
-// fold is a range of idle columns that a timeline draws narrow. The zero value folds nothing.
+// fold is a range of idle columns that a timeline compresses. The zero value folds nothing.
 type fold struct {
 	from, to int // columns
-	saved    int // SVG units
+	saved    int // the width saved, in SVG units
 }
 
-// foldOf returns the longest time without a batch, if it would fill most of the timeline.
+// foldOf returns a fold for the longest period without a batch, if that period would fill most of the timeline.
 func foldOf(t *pb.Timeline) fold {
 	const shortestSeconds = 5
 	busy := make([]bool, len(t.GetSamples()))
@@ -45,7 +45,7 @@ func (f fold) x(column int) int {
 	return column * cellWidth
 }
 
-// mark draws the fold on a timeline. Its axis is no longer even, so the ticks move to the fold's edges.
+// mark draws the fold on a timeline. The axis is then no longer linear, so the ticks move to the fold's edges.
 func (f fold) mark(t *timeline, columnSeconds float64) {
 	for _, worker := range t.Workers {
 		for _, bars := range worker.Rows {

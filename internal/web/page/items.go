@@ -11,12 +11,12 @@ import (
 // itemTable is a job's table of items.
 type itemTable struct {
 	*pb.ItemTable
-	All, Rest string // the numbers by state: of all items, and of the items without a row
+	All, Rest string // the counts by state: of all items, and of the items without a row
 	Troubled  bool   // an item has an error, so the table comes first
 	Workers   bool   // the rows have several workers
 }
 
-// itemsOf returns nil if a job has no rows.
+// itemsOf returns a job's table of items, or nil if the table would have no rows.
 func itemsOf(d *pb.JobDetail) *itemTable {
 	t := &itemTable{ItemTable: d.GetItems()}
 	if len(t.GetRows()) == 0 {

@@ -16,7 +16,7 @@ type Frame struct {
 	// Root is the path of the home page, with a final slash. The other views are below it: jobs/ID,
 	// cluster and bad. Forms post to jobs/ID/ACTION and workers/NAME/ACTION.
 	Root string
-	// Local marks the page of `millrace run`, whose job other commands can't reach.
+	// Local marks the page of `millrace run`. Other commands can't reach that page's job.
 	Local bool
 	// Saved marks a report, which has no links, forms or script.
 	Saved    bool
@@ -30,7 +30,7 @@ type View interface {
 	names() (template, title string)
 }
 
-// Filter selects the rows of a list. In an address, its fields are q, state and skip.
+// Filter selects the rows of a list. In a URL, its fields are the parameters q, state and skip.
 type Filter struct {
 	Search string
 	State  string // the short name of a job's or a worker's state

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// The measures of the plan's graph, in pixels.
+// The dimensions of the plan's graph, in pixels.
 const (
 	wideNode, narrowNode = 380, 244
 	nodeHeight           = 92 // without steps
@@ -49,7 +49,8 @@ type stepLine struct {
 
 func slotSeconds(s *pb.StageStats) float64 { return s.GetSlotTime().AsDuration().Seconds() }
 
-// longestStages returns the n stages that run or took the longest, in the plan's order.
+// longestStages selects n stages, and returns them in the plan's order. It prefers running stages, and then the
+// stages that took the longest.
 func longestStages(n int, stages []*pb.StageStats) []*pb.StageStats {
 	stages = first(n, slices.SortedStableFunc(slices.Values(stages), func(a, b *pb.StageStats) int {
 		return cmp.Or(cmp.Compare(b.GetRunning(), a.GetRunning()), cmp.Compare(slotSeconds(b), slotSeconds(a)))
@@ -116,7 +117,7 @@ func layered(stages []*pb.StageStats) (map[uint32]*node, [][]*node) {
 	return nodes, layers
 }
 
-// describe sets a node's texts and height. Names are cut to a number of letters.
+// describe sets a node's texts and height. Names are truncated to the given number of letters.
 func (n *node) describe(s *pb.StageStats, letters int) {
 	const maxSteps = 8
 	c := s.GetCounters()

@@ -91,7 +91,8 @@ func (r room) output(entries []*pb.LogEntry) string {
 	return r.tail(16_000, strings.TrimRight(b.String(), "\n"))
 }
 
-// badRecords formats the number of bad records with an error. A batch reports only its first errors.
+// badRecords formats the number of bad records that have an error. The number may be approximate, because a batch
+// reports only its first errors.
 func badRecords(job *pb.Job, e *pb.ErrorCount) string {
 	if e.GetBadRecords() > 0 && job.GetStats().GetCounters().GetRecordsSkipped() > protocol.MaxBadRecords {
 		return "about " + number(e.GetBadRecords())

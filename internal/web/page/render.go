@@ -22,7 +22,8 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// maxBytes is the size above which a page is drawn again with shorter texts. Each item adds itemBytes.
+// maxBytes is the size above which a page is drawn again with shorter texts. Each item raises this limit by
+// itemBytes.
 const maxBytes, itemBytes = 195_000, 400
 
 var (
@@ -34,7 +35,7 @@ var (
 	script string
 )
 
-// templates has the templates for each room, the largest first.
+// templates has the templates for each value of room, the largest first.
 var templates = []func() *template.Template{room(100).templates(), room(40).templates(), room(10).templates()}
 
 // Policy returns the Content-Security-Policy that allows the pages' own style and script.
@@ -135,7 +136,7 @@ func date(t *timestamppb.Timestamp, zone *time.Location) string {
 	return t.AsTime().In(zone).Format("2 Jan 2006, 15:04:05")
 }
 
-// Link returns the relative address of the list with another state and first row.
+// Link returns the relative URL of the same list, with the given state and first row.
 func (f Filter) Link(state string, skip int) string {
 	query := url.Values{}
 	if f.Search != "" {

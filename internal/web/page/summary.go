@@ -14,7 +14,7 @@ import (
 
 func title(job *pb.Job) string { return cmp.Or(job.GetTitle(), job.GetName(), job.GetId()) }
 
-// percent returns a job's progress. Only a job that is done has 100.
+// percent returns a job's progress. It returns 100 only for a job that is done.
 func percent(job *pb.Job) int {
 	if api.Finished(job.GetState()) {
 		return 100
@@ -72,7 +72,8 @@ func failures(stats *pb.JobStats) string {
 
 func lag(s *pb.StreamStatus) string { return seconds(s.GetLag().AsDuration().Seconds()) }
 
-// predictable reports whether the time left is worth showing. While a batch hangs, it only grows.
+// predictable reports whether the estimated time left is worth showing. While a batch hangs, the estimate only
+// grows.
 func predictable(stats *pb.JobStats) bool {
 	return stats.GetRemaining() != nil && !slices.ContainsFunc(stats.GetReasons(), func(r *pb.SlowReason) bool { return r.GetKind() == "straggler" })
 }
@@ -146,7 +147,7 @@ func clusterSentence(o *pb.Overview) string {
 		cmp.Or(strings.TrimPrefix(number(o.GetWantedWorkers()), "0"), "none"))
 }
 
-// Command returns the command line that tells the same as the view, or "" if there is none.
+// Command returns the command line that shows the same information as the view, or "" if there is none.
 func (d document) Command() string {
 	if d.Local || d.Saved {
 		return ""
@@ -164,7 +165,7 @@ func (d document) Command() string {
 	return ""
 }
 
-// flags returns a filter as flags. Its values come from an address, so they are quoted for the shell.
+// flags returns a filter as command-line flags. Its values come from a URL, so they are quoted for the shell.
 func (f Filter) flags() (line string) {
 	for _, flag := range [][2]string{{"state", f.State}, {"search", f.Search}} {
 		if flag[1] != "" {

@@ -18,7 +18,7 @@ import (
 // unknown stands for a missing value.
 const unknown = "–"
 
-// room is the percentage of their usual length that a page's texts may have.
+// room scales the length limits of a page's texts. It is a percentage of the usual limits.
 type room int
 
 func (r room) of(usual int) int { return usual * int(r) / 100 }
@@ -120,7 +120,7 @@ func capital(text string) string {
 	return string(unicode.ToUpper(c)) + text[size:]
 }
 
-// scale returns part/whole of a length, from 0 to the length.
+// scale returns length * part / whole, clamped to the range from 0 to length.
 func scale(part, whole float64, length int) int {
 	if share := part / whole; whole > 0 && share > 0 {
 		return int(math.Round(min(share, 1) * float64(length)))

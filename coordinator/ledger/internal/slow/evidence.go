@@ -13,7 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// evidence is the input of the signs: a copy of a stage whose longest batch may be a running one.
+// evidence is the data that the signs examine: a copy of a stage's measurements, in which the longest batch may
+// still be running.
 type evidence struct {
 	Stage
 	Moment
@@ -35,12 +36,12 @@ func newEvidence(s Stage, m Moment) *evidence {
 	return e
 }
 
-// wallTime converts a part of the attempts' time to that part of the stage's time.
+// wallTime converts a part of the attempts' total time to the same fraction of the stage's wall-clock time.
 func (e *evidence) wallTime(part time.Duration) time.Duration {
 	return scale(e.active, share(part, e.busy+e.Oldest.Took))
 }
 
-// heldUp is the time that idle slots have lost to the longest batch.
+// heldUp is the time that idle slots have spent waiting for the longest batch.
 func (e *evidence) heldUp() time.Duration { return min(e.lost[Tail], e.longest.Took) }
 
 // leavesSlotsIdle reports whether many slots had nothing to do but to wait for the longest batch.
@@ -80,8 +81,8 @@ func (e *evidence) fileName(s *workpb.Split) string {
 
 func (e *evidence) label() string { return quote(plan.Label(e.Plan, e.Number)) }
 
-// quote makes outside text a part of a sentence. Errors and records stay whole, because they are
-// masked later, and a piece of a secret would not be recognized.
+// quote formats external text for use in a sentence. It doesn't shorten errors and records, because they are
+// masked later, and a truncated secret would not be recognized.
 func quote(text string) string {
 	return protocol.Clip(strings.TrimRight(text, ".\n"), protocol.MaxProgressBytes)
 }

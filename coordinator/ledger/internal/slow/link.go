@@ -27,10 +27,10 @@ var links = [...]struct{ name, advice string }{
 		"Filter, aggregate or drop columns before a join or a sort, or use machines with faster links."},
 }
 
-// hiddenByLink are the kinds whose advice misleads in a job that loses more time to a link.
+// hiddenByLink lists the kinds of findings whose advice is misleading if the job loses more time to a link.
 var hiddenByLink = []string{"no_slot", "retries", "concurrency", "slow_worker", "straggler"}
 
-// LinkTimes is the time for which each link has held up some attempts.
+// LinkTimes is the total time that attempts have waited for each kind of link.
 type LinkTimes [len(links)]time.Duration
 
 // Add adds an attempt's report, which may be nil. It ignores an unknown link.
@@ -59,12 +59,14 @@ func slowLink(e *evidence) finding {
 	return finding{scale(e.active, waited), fmt.Sprintf("The network is the limit: batches waited %s of their time, mostly for %s.", percent(waited), worst.name), worst.advice}
 }
 
-// A worker's own link is the limit if it has narrowShare of all time on links, and under narrowSpeed of the others' speed.
+// A worker's own link is the bottleneck if the worker has more than narrowShare of all link time, and less than
+// narrowSpeed of the other workers' speed.
 const narrowShare, narrowSpeed = 0.5, 0.2
 
-// narrowLink returns such a worker and its relative speed, or "". A link that all workers share holds them up alike.
+// narrowLink returns the worker whose own link is the bottleneck, and its relative speed. It returns "" if there
+// is none. A link that all workers share slows them all equally.
 func (e *evidence) narrowLink() (plan.WorkerID, float64) {
-	if !plan.HasRecords(e.stage) { // partitions differ in size
+	if !plan.HasRecords(e.stage) { // speeds aren't comparable, because partitions differ in size
 		return "", 0
 	}
 	each, all := map[plan.WorkerID]total{}, total{}
@@ -74,7 +76,7 @@ func (e *evidence) narrowLink() (plan.WorkerID, float64) {
 	for _, b := range e.HeldUp {
 		each[b.Worker], all = each[b.Worker].plus(b.linkTotal()), all.plus(b.linkTotal())
 	}
-	for id, own := range each { // only one can have more than half
+	for id, own := range each { // the order doesn't matter: only one worker can have more than half
 		rest := all.minus(own)
 		if share(own.took, all.took) > narrowShare && rest.took > 0 && own.speed() < narrowSpeed*rest.speed() {
 			return id, own.speed() / rest.speed()

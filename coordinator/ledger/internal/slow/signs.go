@@ -50,15 +50,18 @@ func batched(s *workpb.StagePlan) bool { return s != nil && finite(s) }
 const (
 	idleShare, retryShare, limitShare = 0.3, 0.1, 0.5
 
-	// An outlier has this many times the usual time.
+	// An outlier takes this many times the usual time.
 	outlier = 5
 	// The batches of an exchange get equal bytes, unless a key prevents it. So a small factor shows skew.
 	skewed = 2
-	// A batch is worth splitting from longBatch or largeBytes, and a key from manyRecords.
+	// A batch is worth splitting if it reaches longBatch or largeBytes. A key is worth splitting if it has
+	// manyRecords.
 	longBatch, largeBytes, manyRecords = 10 * time.Second, 1 << 20, 1000
-	// A slow worker has less than slowSpeed of the others' speed, in at least leastBatches.
+	// A worker is slow if it has less than slowSpeed of the other workers' speed, over at least leastBatches
+	// batches.
 	slowSpeed, leastBatches = 0.5, 3
-	// Starting dominates if there are manyStarts of less than shortStart, or of files below smallBytes.
+	// Startup overhead dominates if there are manyStarts starts that each run for less than shortStart, or that
+	// each read a file smaller than smallBytes.
 	manyStarts, shortStart, smallBytes = 200, 50 * time.Millisecond, 100_000
 	// watermarkGap is how far one partition's event time may be behind another's.
 	watermarkGap = time.Minute
@@ -117,7 +120,7 @@ func concurrencyLimit(e *evidence) finding {
 	if waited <= limitShare {
 		return finding{}
 	}
-	return finding{e.lost[Limit] / 2, // twice the limit would save this
+	return finding{e.lost[Limit] / 2, // the time that doubling the limit would save
 		fmt.Sprintf("The job was at its limit of %d at once for %s of the time, while slots were free.", e.Limits.GetConcurrency(), percent(waited)),
 		"Raise -j."}
 }
@@ -179,7 +182,7 @@ func largeFile(e *evidence) finding {
 }
 
 func slowWorker(e *evidence) finding {
-	if !plan.HasRecords(e.stage) { // partitions differ in size
+	if !plan.HasRecords(e.stage) { // speeds aren't comparable, because partitions differ in size
 		return finding{}
 	}
 	var name plan.WorkerID

@@ -14,7 +14,7 @@ import (
 
 const (
 	maxReasons = 3
-	// A reason must have cost leastCost, and leastShare of its job's time.
+	// A reason is reported only if it has cost at least leastCost, and at least leastShare of its job's time.
 	leastCost  = 2 * time.Second
 	leastShare = 0.05
 	// briefStage is the time below which a stage is not examined.
@@ -23,12 +23,12 @@ const (
 	maxFindingBytes = 1_000
 )
 
-// Moment is the state of a stage that its sums lack.
+// Moment is the current state of a stage, which its accumulated measurements don't include.
 type Moment struct {
 	Now      plan.Time
 	Oldest   Batch            // the oldest running batch, if any
 	Error    string           // the job's most frequent error
-	Failures int64            // with that error
+	Failures int64            // how many failures had that error
 	Stream   *pb.StreamStatus // nil unless a stream is running
 
 	// RunningTime and RunningOnLinks are sums over the running batches, up to their latest reports.
@@ -38,7 +38,7 @@ type Moment struct {
 	HeldUp []Batch
 }
 
-// finding is a sign that a job shows. The zero value means that it doesn't.
+// finding is the result of checking a job for one sign. The zero value means that the job doesn't show the sign.
 type finding struct {
 	cost         time.Duration // an estimate of how much sooner the job could be done
 	text, advice string
@@ -49,8 +49,8 @@ type Findings []summary
 
 type summary struct {
 	kind  string
-	worst finding       // of one stage
-	cost  time.Duration // of all stages
+	worst finding       // the finding of the worst stage
+	cost  time.Duration // the sum over all stages
 }
 
 // Brief reports whether the stage is too young to show a sign.

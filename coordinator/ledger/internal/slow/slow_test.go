@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The ledger's script reasons.txt has the signs that depend on scheduling.
+// The signs that depend on scheduling are tested in the ledger's script reasons.txt.
 
 func kindsOf(reasons []*pb.SlowReason) string {
 	var kinds []string

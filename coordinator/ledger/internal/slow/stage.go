@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Wait is the thing that keeps a stage from running more batches.
+// Wait is the reason why a stage doesn't run more batches.
 type Wait uint8
 
 // The waits.
@@ -34,7 +34,7 @@ type Stage struct {
 
 	wait    Wait
 	running int
-	since   plan.Time            // of wait and running
+	since   plan.Time            // when wait and running last changed
 	lost    [waits]time.Duration // the time that each wait has cost
 	active  time.Duration        // the time with a running batch
 
@@ -45,8 +45,8 @@ type Stage struct {
 	busy, rateWait, retrying time.Duration // sums over attempts; busy includes the others
 	onLinks                  LinkTimes     // a part of busy too
 
-	withoutRoom time.Duration // of the attempts that found a disk full; a part of busy too
-	fullDisk    string        // the error of the last one
+	withoutRoom time.Duration // time of the attempts that hit a full disk; a part of busy too
+	fullDisk    string        // the error of the last such attempt
 }
 
 // Batch is a running or a successful attempt.
@@ -88,7 +88,8 @@ func (t total) speed() float64 { return float64(t.positions) / max(t.took, 1).Se
 
 func (t total) meanTime() time.Duration { return t.took / time.Duration(max(t.batches, 1)) }
 
-// workerTotal keeps a worker's longest batch apart, so that one slow record doesn't make a slow worker.
+// workerTotal is the sum over one worker's batches. It keeps the longest batch separate, so that one slow record
+// doesn't make the worker look slow.
 type workerTotal struct {
 	longest, usual total
 	onLink         total // all batches, with only their time on a link

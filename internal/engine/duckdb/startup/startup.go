@@ -23,10 +23,11 @@ var settings = map[string]string{
 	"enable_external_file_cache":   "false",
 }
 
-// ahead holds a function that waits for an unused database, until Open takes it.
+// ahead holds the result of OpenAhead until Open takes it: a function that waits until the database is open.
 var ahead = make(chan func() (bindings.Database, error), 1)
 
-// OpenAhead opens the database for the next Open in the background, unless one is waiting.
+// OpenAhead opens the database for the next Open in the background. It does nothing if an earlier call's database
+// is still unused.
 func OpenAhead() {
 	opened := sync.OnceValues(open)
 	select {

@@ -14,8 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// action is a line of a commit, or a row of a checkpoint. One of its fields is set. The tags name both the
-// JSON members and the Parquet columns. Every field that a checkpoint must keep is here, also if it is unused.
+// action is a line of a commit, or a row of a checkpoint. Exactly one of its fields is set. The struct tags name
+// both the JSON members and the Parquet columns. The structs include every field that a checkpoint must preserve,
+// even if Millrace doesn't use it.
 type action struct {
 	Info     *commitInfo `json:"commitInfo,omitzero"`
 	Protocol *protocol   `json:"protocol,omitzero"`
@@ -92,7 +93,7 @@ type add struct {
 	Clustering      string             `json:"clusteringProvider,omitzero"`
 }
 
-// parsedStats is the JSON form of statistics that a checkpoint has as a struct.
+// parsedStats holds, as JSON, the statistics that a checkpoint stores as a struct.
 type parsedStats string
 
 type remove struct {
@@ -107,7 +108,8 @@ type remove struct {
 	RowVersion      *int64             `json:"defaultRowCommitVersion,omitzero"`
 }
 
-// changesData reports whether an add or a remove changes rows. Only a compaction says that it doesn't.
+// changesData reports whether an add or a remove changes the table's rows. The flag is false only for a
+// compaction.
 func changesData(flag *bool) bool { return flag == nil || *flag }
 
 // commit is one version's JSON file.
@@ -156,7 +158,7 @@ func (c *commit) operation() string {
 	return ""
 }
 
-// timeIn converts a field of a commitInfo. It returns the zero time if the field is no number.
+// timeIn converts a field of a commitInfo to a time. It returns the zero time if the field is not a number.
 func timeIn(field any) time.Time {
 	if millis, ok := field.(float64); ok {
 		return time.UnixMilli(int64(millis))
@@ -176,7 +178,7 @@ func resolve(folder, uri string) (string, error) {
 	return path, nil
 }
 
-// identify returns one spelling for all URIs of a file. A file outside the folder is no error here, because a
+// identify returns a canonical spelling of a file's URI. A file outside the folder is not an error here, because a
 // later commit may remove it.
 func identify(folder, uri string) string {
 	if path, err := resolve(folder, uri); err == nil {

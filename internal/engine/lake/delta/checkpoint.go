@@ -20,11 +20,11 @@ import (
 
 const (
 	defaultInterval  = 100                // commits between two checkpoints
-	defaultRetention = 7 * 24 * time.Hour // of removes, which tell VACUUM what old versions still need
+	defaultRetention = 7 * 24 * time.Hour // for removes, which tell VACUUM what old versions still need
 )
 
-// readCheckpoint passes a checkpoint's actions to apply. Of Parquet files, it reads only the given columns. It
-// reads the sidecars if "sidecar" is one of them.
+// readCheckpoint passes a checkpoint's actions to apply. From Parquet files, it reads only the given columns. It
+// also reads the sidecar files if the columns include "sidecar".
 func (t *Table) readCheckpoint(ctx context.Context, c checkpoint, columns []string, apply func(action)) error {
 	sidecars, count := map[string]bool{}, 0
 	visit := func(a action) error {
@@ -43,7 +43,8 @@ func (t *Table) readCheckpoint(ctx context.Context, c checkpoint, columns []stri
 		}
 	}
 	for _, uri := range slices.Sorted(maps.Keys(sidecars)) {
-		// A sidecar is always in this folder, also if its path is absolute and the table has moved.
+		// Always look for a sidecar in the _sidecars folder, even if its path is absolute, because the table may
+		// have moved.
 		path, err := resolve(t.inLog("_sidecars"), uri[strings.LastIndexByte(uri, '/')+1:])
 		if err != nil {
 			return err
@@ -87,8 +88,8 @@ func (t *Table) readPart(ctx context.Context, name string, columns []string, vis
 	return nil
 }
 
-// checkpointIfDue writes a checkpoint if enough commits have followed the last one. A failure is only logged: the
-// commit is made, and the next checkpoint makes up for this one.
+// checkpointIfDue writes a checkpoint if there have been enough commits since the last checkpoint. A failure is
+// only logged, because the commit has already succeeded, and a later checkpoint will cover it.
 func (t *Table) checkpointIfDue(ctx context.Context, s *state) {
 	interval, err := strconv.ParseInt(s.metadata.Configuration["delta.checkpointInterval"], 10, 64)
 	if err != nil || interval < 1 {
@@ -111,7 +112,8 @@ func (t *Table) checkpointIfDue(ctx context.Context, s *state) {
 	t.latest, t.tried = s, 0
 }
 
-// writeCheckpoint writes a classic checkpoint, which every table allows. It returns the state that starts from it.
+// writeCheckpoint writes a classic checkpoint, which every table allows. It returns a state that is based on the
+// new checkpoint.
 func (t *Table) writeCheckpoint(ctx context.Context, s *state) (*state, error) {
 	live, removed, err := t.replay(ctx, s, "add", "remove")
 	if err != nil {
@@ -130,12 +132,12 @@ func (t *Table) writeCheckpoint(ctx context.Context, s *state) (*state, error) {
 	}
 	s = new(*s)
 	s.checkpoint, s.commits = checkpoint{s.version, []string{name}}, nil
-	content, _ = json.Marshal(hint{s.version, len(actions)}) // it has only numbers
+	content, _ = json.Marshal(hint{s.version, len(actions)}) // can't fail: a hint has only numbers
 	return s, t.storage.Replace(ctx, t.inLog(hintName), content)
 }
 
-// checkpointActions returns all that a checkpoint must keep. No writer's txn expires: without it, a commit could
-// happen twice.
+// checkpointActions returns the actions that a checkpoint must keep. It never expires a writer's txn, because a
+// commit could then be applied twice.
 func (s *state) checkpointActions(live []*add, removed []*remove, now time.Time) []action {
 	actions := []action{{Protocol: s.protocol}, {Metadata: s.metadata}}
 	for _, writer := range slices.Sorted(maps.Keys(s.txns)) {
@@ -161,15 +163,15 @@ func (s *state) checkpointActions(live []*add, removed []*remove, now time.Time)
 
 var retentionUnits = map[string]time.Duration{"second": time.Second, "minute": time.Minute, "hour": time.Hour, "day": 24 * time.Hour, "week": 7 * 24 * time.Hour}
 
-// retention returns how long checkpoints keep a remove. It reports false if the setting is not of the form
-// "interval 2 weeks": to keep a remove too long does no harm.
+// retention returns how long checkpoints keep a remove action. It returns false if the setting is not of the form
+// "interval 2 weeks". Removes are then kept, which does no harm.
 func (m *metadata) retention() (time.Duration, bool) {
 	setting, ok := m.Configuration["delta.deletedFileRetentionDuration"]
 	if !ok {
 		return defaultRetention, true
 	}
 	number, name, _ := strings.Cut(strings.TrimPrefix(sqlname.Fold(setting), "interval "), " ")
-	n, err := strconv.ParseUint(number, 10, 13) // more weeks would overflow
+	n, err := strconv.ParseUint(number, 10, 13) // limit to 13 bits, because more weeks would overflow a Duration
 	unit := retentionUnits[strings.TrimSuffix(name, "s")]
 	return time.Duration(n) * unit, err == nil && unit > 0
 }

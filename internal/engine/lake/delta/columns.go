@@ -41,12 +41,12 @@ func fieldsOf(t reflect.Type) []tagged {
 	return fields
 }
 
-// decoder stores a row of a column in a zero value. NULL leaves it zero.
+// decoder decodes one row of a column into a Go value, which must be zero. For NULL, the value stays zero.
 type decoder func(row int, into reflect.Value)
 
 // decoderOf returns the decoder of a column for a Go type. It ignores unknown members of structs.
 func decoderOf(column arrow.Array, t reflect.Type) (decoder, error) {
-	if column.NullN() == column.Len() { // writers differ in the types of such columns
+	if column.NullN() == column.Len() { // skip all-NULL columns, whose type differs between writers
 		return func(int, reflect.Value) {}, nil
 	}
 	decode, err := valueDecoder(column, t)
@@ -146,7 +146,8 @@ func listDecoder(c *array.List, t reflect.Type) (decoder, error) {
 	}, err
 }
 
-// appendJSON appends parsed statistics as a commit has them. A value without a JSON form is null.
+// appendJSON appends parsed statistics as JSON, in the form that a commit uses. A value without a JSON form
+// becomes null.
 func appendJSON(text []byte, column arrow.Array, row int) []byte {
 	var value any
 	switch c := column.(type) {
@@ -154,7 +155,7 @@ func appendJSON(text []byte, column arrow.Array, row int) []byte {
 		text = append(text, '{')
 		for i := range c.NumField() {
 			if c.Field(i).IsValid(row) {
-				name, _ := json.Marshal(c.DataType().(*arrow.StructType).Field(i).Name) // it is a string
+				name, _ := json.Marshal(c.DataType().(*arrow.StructType).Field(i).Name) // can't fail for a string
 				text = append(appendJSON(append(append(text, name...), ':'), c.Field(i), row), ',')
 			}
 		}

@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// maxStalls limits the attempts at a version that is taken, but can't be read. A bucket says that a name is
-// taken while another writer's request for it is under way.
+// maxStalls limits the attempts to commit a version whose file already exists but can't be read. That happens in a
+// bucket, which reports a name as taken while another writer's request for it is still in progress.
 const maxStalls = 10
 
 // Committed implements lake.Committer.
@@ -84,7 +84,8 @@ func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 	}
 }
 
-// committed remembers the commit that follows a state.
+// committed updates the cached state after this Table has committed the given content on top of s. It also writes
+// a checkpoint if one is due.
 func (t *Table) committed(ctx context.Context, s *state, content []byte) error {
 	c, err := t.parseCommit(s.version+1, content)
 	if err != nil {
@@ -100,7 +101,7 @@ func (t *Table) committed(ctx context.Context, s *state, content []byte) error {
 	return nil
 }
 
-// draft is a change as the log's actions.
+// draft is a change, converted to the log's actions.
 type draft struct {
 	*lake.Change
 	// protocol and metadata describe the table to create. They are nil if the change has a base.
@@ -110,12 +111,12 @@ type draft struct {
 	adds     []*add
 	removes  []*add
 
-	partitions map[string]bool // that the change claims, by partitionKey
-	files      map[string]bool // of the base in those partitions, by their paths
+	partitions map[string]bool // the partitions that the change claims, by partitionKey
+	files      map[string]bool // the base's files in those partitions, by path
 	checked    int64           // the last version that is known not to conflict
 }
 
-// draft converts a change, given the latest state.
+// draft converts a change to a draft, given the latest state.
 func (t *Table) draft(ctx context.Context, c *lake.Change, latest *state) (_ *draft, err error) {
 	d := &draft{Change: c, partitions: map[string]bool{}, files: map[string]bool{}, checked: -1}
 	base := emptyState()
@@ -148,8 +149,8 @@ func (t *Table) draft(ctx context.Context, c *lake.Change, latest *state) (_ *dr
 	return d, err
 }
 
-// baseOf returns the state that a change was made for. An append needs only its columns, so the latest state
-// serves for a stream, whose base may be long gone.
+// baseOf returns the state that a change was made for. An append depends only on the base's columns, so it uses
+// the latest state instead. That matters for a stream, whose base version may be long gone.
 func (t *Table) baseOf(ctx context.Context, d *draft, latest *state) (*state, error) {
 	if !d.isAppend() {
 		return t.stateOf(ctx, d.Base)
@@ -188,16 +189,17 @@ func (t *Table) newAdd(s *schema, file *lake.File) (*add, error) {
 	return a, nil
 }
 
-// escape returns a relative path as a URI, spelled as deltalake would. When that library updates a file that has
-// another spelling, it fails to remove the old rows. Only a colon differs: it could look like the end of a scheme.
+// escape returns a relative path as a URI, spelled as the deltalake library would. If a file has another spelling,
+// that library fails to remove the old rows when it updates the file. The one difference is that escape also
+// escapes a colon, which could look like the end of a URI scheme.
 func escape(path string) string { return respelled.Replace((&url.URL{Path: path}).EscapedPath()) }
 
 var respelled = strings.NewReplacer("%21", "!", "%27", "'", "%28", "(", "%29", ")", ":", "%3A")
 
-// partitionKey identifies a file's partition, however its writer spells the values.
+// partitionKey identifies a file's partition, regardless of how the file's writer spelled the values.
 func (d *draft) partitionKey(a *add) string {
-	values, _ := d.schema.values(a.PartitionValues) // a file with invalid values is in no partition that can be claimed
-	key, _ := json.Marshal(values)                  // it has only strings
+	values, _ := d.schema.values(a.PartitionValues) // a file with invalid values matches no claimed partition
+	key, _ := json.Marshal(values)                  // can't fail: the values are strings
 	return string(key)
 }
 
@@ -205,7 +207,8 @@ func (d *draft) claims(a *add) bool {
 	return d.Replaces == lake.ReplacesAll || d.partitions[d.partitionKey(a)]
 }
 
-// claim finds the files of the base that a change removes, and the others in their partitions.
+// claim finds the base's files that a change removes. It also records their partitions, and the other files in
+// those partitions.
 func (t *Table) claim(ctx context.Context, d *draft, base *state) error {
 	live, _, err := t.replay(ctx, base, "add")
 	if err != nil {
@@ -238,7 +241,7 @@ func (t *Table) claim(ctx context.Context, d *draft, base *state) error {
 	return nil
 }
 
-// rebase checks that a draft may follow a state.
+// rebase checks that a draft can be committed on top of a state.
 func (t *Table) rebase(ctx context.Context, d *draft, s *state) error {
 	base := d.Base
 	if base == nil && s.version < 0 {
@@ -296,13 +299,14 @@ func (d *draft) conflicts(folder string, a action) bool {
 	return a.Add != nil && d.claims(a.Add)
 }
 
-// encode returns the commit that follows a state.
+// encode returns the content of the commit that applies the draft on top of a state.
 func (d *draft) encode(s *state, now time.Time) []byte {
 	millis, mode := now.UnixMilli(), "Overwrite"
 	if d.isAppend() {
 		mode = "Append"
 	}
-	// Spark lets its own updates pass a blind append, which has read nothing of the table.
+	// Mark an append as blind, which means that it read nothing from the table. Spark's concurrent updates then
+	// don't conflict with it.
 	info := &commitInfo{Timestamp: millis, Operation: "WRITE", Parameters: object{"mode": mode}, IsBlindAppend: d.isAppend(), Engine: "Millrace"}
 	if s.recordsTimes() {
 		info.InCommitTimestamp = max(millis, s.time.UnixMilli()+1)
@@ -324,7 +328,7 @@ func (d *draft) encode(s *state, now time.Time) []byte {
 	}
 	var content bytes.Buffer
 	for _, a := range actions {
-		_ = json.NewEncoder(&content).Encode(a) // all values are valid
+		_ = json.NewEncoder(&content).Encode(a) // can't fail: all values are valid
 	}
 	return content.Bytes()
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/lake"
 )
 
-// newFile returns a file in the partition of its first letter.
+// newFile returns a file whose partition is the first letter of its name.
 func newFile(name string) *lake.File {
 	return &lake.File{Path: folder + "/" + name, Size: 1, Rows: 1, Values: map[string]*string{"p": new(name[:1])}}
 }
@@ -215,7 +215,8 @@ func TestAStreamReadsOnlyNewCommits(t *testing.T) {
 	}
 }
 
-// The next version's name is free again after others have cleaned the log. A commit there would be lost.
+// After other writers have cleaned up the log, the name of the idle writer's next version is free again. A commit
+// under that name would be lost.
 func TestAWriterThatWasIdle(t *testing.T) {
 	m := withCommits(plainProtocol + described(`"delta.checkpointInterval":"3"`))
 	idle := Open(m, folder)

@@ -1,6 +1,7 @@
 // Package delta reads and writes the log of a Delta Lake table, as Delta's PROTOCOL.md describes it. It decides
-// which files a version has, and whether a commit may follow those of other writers. It reads no data file,
-// and deletes nothing. Errors that a retry would repeat are fatal failures of package processor.
+// which files a version has, and whether a commit conflicts with the commits of other writers. It reads no data
+// file, and deletes nothing. Errors that would recur on a retry are returned as fatal failures of package
+// processor.
 package delta
 
 import (
@@ -56,7 +57,7 @@ func (t *Table) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error
 	}, nil
 }
 
-// Files implements lake.Table. The files are in the order of their writing.
+// Files implements lake.Table. It yields the files in the order in which they were written.
 func (t *Table) Files(ctx context.Context, snapshot *lake.Snapshot) iter.Seq2[*lake.File, error] {
 	return t.files(ctx, snapshot, func(s *state) ([]*add, error) {
 		live, _, err := t.replay(ctx, s, "add")
@@ -69,7 +70,7 @@ func (t *Table) Appended(ctx context.Context, after int64, snapshot *lake.Snapsh
 	return t.files(ctx, snapshot, func(s *state) ([]*add, error) { return t.appended(ctx, after, s) })
 }
 
-// files yields the files that list chooses from a snapshot.
+// files yields the files that the function list selects from a snapshot's state.
 func (t *Table) files(ctx context.Context, snapshot *lake.Snapshot, list func(*state) ([]*add, error)) iter.Seq2[*lake.File, error] {
 	return func(yield func(*lake.File, error) bool) {
 		var adds []*add
@@ -142,7 +143,7 @@ func (t *Table) appended(ctx context.Context, after int64, s *state) ([]*add, er
 	return adds, nil
 }
 
-// refuse returns an error whose text continues "the Delta table X".
+// refuse returns an error that consists of "the Delta table X" and the formatted text.
 func (t *Table) refuse(format string, args ...any) error {
 	return processor.Fatal("the Delta table %s %s", t.folder, fmt.Sprintf(format, args...))
 }
@@ -151,8 +152,8 @@ func (t *Table) damaged(format string, args ...any) error {
 	return t.refuse("has a damaged log: "+format, args...)
 }
 
-// missing turns a file's absence into a refusal, because fs.ErrNotExist would say that there is no table.
-// It returns other errors unchanged.
+// missing replaces a "file not found" error with a refusal, because callers take fs.ErrNotExist to mean that the
+// whole table doesn't exist. It returns other errors unchanged.
 func (t *Table) missing(err error, format string, args ...any) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return t.refuse(format, args...)

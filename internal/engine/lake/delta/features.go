@@ -12,26 +12,28 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// The protocol versions that list their features. Older versions imply features that are all in the lists below.
+// From these protocol versions on, a table lists its features explicitly. The features that older versions imply
+// are all in the lists below.
 const (
 	readerWithFeatures = 3
 	writerWithFeatures = 7
 )
 
-// readable lists the features that a table may demand of readers. A variant is refused where a column has it.
+// readable lists the supported reader features. The variant features are accepted here, but a column of type
+// variant is refused.
 var readable = []string{
 	"columnMapping", "deletionVectors", "timestampNtz", "timestampWithoutTimezone", "typeWidening", "typeWidening-preview",
 	"v2Checkpoint", "vacuumProtocolCheck", "variantType", "variantType-preview", "variantShredding", "variantShredding-preview",
 }
 
-// writable lists the further features that a table may demand of writers. Some are refused where they are in use.
-// A change data feed needs no files of its own for commits that add and remove whole files.
+// writable lists the additional supported writer features. Some of them are refused if the table actually uses
+// them. A change data feed is supported because commits that add and remove whole files need no change files.
 var writable = []string{
 	"allowColumnDefaults", "appendOnly", "changeDataFeed", "checkConstraints", "checkpointProtection", "clustering",
 	"domainMetadata", "generatedColumns", "identityColumns", "inCommitTimestamp", "invariants",
 }
 
-// columnRules names what a writer would have to enforce or compute, by its key in a column's metadata.
+// columnRules maps keys in a column's metadata to the rule that a writer would have to enforce or compute.
 var columnRules = map[string]string{
 	"delta.invariants":           "an invariant",
 	"delta.generationExpression": "generated values",
@@ -70,7 +72,7 @@ func (t *Table) checkWritable(s *state) error {
 	return nil
 }
 
-// obstacle names what keeps Millrace from writing, or is empty.
+// obstacle names the feature that keeps Millrace from writing to the table, or returns "".
 func (p *protocol) obstacle() string {
 	if p.WriterVersion < 1 || p.WriterVersion > writerWithFeatures {
 		return fmt.Sprintf("the writer version %d", p.WriterVersion)
@@ -81,7 +83,7 @@ func (p *protocol) obstacle() string {
 	return ""
 }
 
-// obstacle names what keeps Millrace from writing, or is empty.
+// obstacle names the setting that keeps Millrace from writing to the table, or returns "".
 func (m *metadata) obstacle() string {
 	if m.mapping() != "none" {
 		return "column mapping"
@@ -94,7 +96,8 @@ func (m *metadata) obstacle() string {
 	return ""
 }
 
-// mapping returns how columns are found in files: by "none", which is their own name, by "name" or by "id".
+// mapping returns the table's column mapping mode, which says how columns are found in files: "none" (by the
+// column's own name), "name" (by a physical name) or "id".
 func (m *metadata) mapping() string {
 	return sqlname.Fold(cmp.Or(m.Configuration["delta.columnMapping.mode"], "none"))
 }

@@ -57,7 +57,8 @@ func FuzzCommits(f *testing.F) {
 	f.Fuzz(func(t *testing.T, first, second []byte) { useAll(t, withCommits(string(first), string(second)), true) })
 }
 
-// FuzzCheckpoint overwrites a few bytes, because nearly all inserted ones would only break the file's offsets.
+// FuzzCheckpoint overwrites a few bytes instead of inserting them, because nearly every insertion would only break
+// the file's offsets.
 func FuzzCheckpoint(f *testing.F) {
 	ours := withCommits(created+with(added("a"), vectorA)+added("b"), removed("b"))
 	table := Open(ours, folder)

@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	maxJSONBytes  = 1 << 30    // of a commit
-	maxActions    = 20_000_000 // of a checkpoint, and of the commits that are read together
+	maxJSONBytes  = 1 << 30    // the maximum size of a commit
+	maxActions    = 20_000_000 // the limit for a checkpoint, and for the commits that are read together
 	parallelReads = 16
 	hintName      = "_last_checkpoint"
 )
@@ -43,7 +43,7 @@ type checkpoint struct {
 // listing has the files in the log's folder, from some version on.
 type listing struct {
 	last        int64               // the latest version, or -1
-	modified    map[int64]time.Time // of each commit
+	modified    map[int64]time.Time // the modification time of each commit, by version
 	checkpoints []checkpoint        // the complete ones, oldest first
 }
 
@@ -52,7 +52,7 @@ func (t *Table) list(ctx context.Context, from int64) (*listing, error) {
 	type identity struct {
 		version int64
 		parts   int
-		name    string // if there is one part
+		name    string // the file's name, if the checkpoint has one part
 	}
 	l, found := &listing{last: -1, modified: map[int64]time.Time{}}, map[identity][]string{}
 	for entry, err := range t.storage.List(ctx, t.inLog(""), fmt.Sprintf("%020d", from)) {

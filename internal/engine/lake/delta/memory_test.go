@@ -29,7 +29,7 @@ type inMemory struct {
 	files        map[string][]byte
 	modified     map[string]time.Time
 	opens, lists int
-	// create, if it is set, runs instead of a Create, which it gets as an argument.
+	// create, if set, intercepts each Create. It gets the real Create as an argument.
 	create func(path string, create func() error) error
 }
 
@@ -112,7 +112,8 @@ func field(name, of, notes string) string {
 	return fmt.Sprintf(`{"name":%q,"type":%s,"nullable":true,"metadata":{%s}}`, name, of, notes)
 }
 
-// described returns the metadata of a table that is partitioned by the string p, and has the long id and more columns.
+// described returns the metadata of a table with the string partition column p, the long column id, and the given
+// further columns.
 func described(settings string, more ...string) string {
 	return metadataOf(`"p"`, settings, append([]string{field("id", `"long"`, ""), field("p", `"string"`, "")}, more...)...)
 }
@@ -124,7 +125,7 @@ func metadataOf(partitionBy, settings string, fields ...string) string {
 
 var created = plainProtocol + described("")
 
-// added returns the action that adds a file to the partition of its first letter.
+// added returns the action that adds a file. The file's partition is the first letter of its name.
 func added(name string) string {
 	return fmt.Sprintf(`{"add":{"path":%q,"partitionValues":{"p":%q},"size":1,"modificationTime":0,"dataChange":true}}`, name, name[:1])
 }
@@ -163,7 +164,7 @@ func filesAt(t testing.TB, m *inMemory, at lake.At) ([]*lake.File, error) {
 	return collect(table.Files(t.Context(), s))
 }
 
-// outcome returns the names of files, or an error. It marks an error that is no refusal.
+// outcome returns the names of files, or the text of an error. It marks an error that is not a refusal.
 func outcome(files []*lake.File, err error) string {
 	if errors.As(err, new(*processor.Failure)) && !errors.Is(err, fs.ErrNotExist) {
 		return "refused: " + err.Error()
@@ -177,7 +178,8 @@ func outcome(files []*lake.File, err error) string {
 	return strings.Join(names, " ")
 }
 
-// expect compares an outcome. A text that starts with "!" is part of a refusal.
+// expect compares an outcome with the expected text. If that text starts with "!", the rest must be part of a
+// refusal.
 func expect(t *testing.T, got, want string) {
 	t.Helper()
 	reason, isRefusal := strings.CutPrefix(want, "!")

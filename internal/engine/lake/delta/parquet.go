@@ -23,12 +23,12 @@ import (
 const (
 	rowsPerBatch   = 1024
 	rowsPerGroup   = 1 << 16
-	maxBufferBytes = 256 << 20 // of one column of a batch
-	decimalBytes   = 16        // the longest value of a fixed length
+	maxBufferBytes = 256 << 20 // the limit for one column of a batch
+	decimalBytes   = 16        // the longest fixed-length value
 )
 
-// limited is an allocator that panics at a size that only a damaged file asks for. A panic can be recovered from,
-// and a lack of memory can't.
+// limited is an allocator that panics at sizes that only a damaged file would request. A panic can be recovered,
+// whereas running out of memory kills the process.
 type limited struct{ memory.GoAllocator }
 
 // Allocate implements memory.Allocator.
@@ -46,7 +46,7 @@ func withinLimit(size int) int {
 	return size
 }
 
-// watched keeps a failure of the storage, which Arrow's reader would report like damage.
+// watched remembers an error from the storage. Arrow's reader would report that error as if the file were damaged.
 type watched struct {
 	io.ReaderAt
 	failure error
@@ -64,7 +64,8 @@ func (w *watched) ReadAt(p []byte, offset int64) (int, error) {
 // readParquet passes the actions in some columns of a file to visit.
 func readParquet(ctx context.Context, in *io.SectionReader, columns []string, visit func(action) error) (err error) {
 	defer recoverAs(&err)
-	// Arrow's reader allocates what a footer asks for, also in goroutines whose panics would end the process.
+	// Check the footer first. Arrow's reader allocates whatever a footer asks for, even in goroutines whose panics
+	// would end the process.
 	if err := excerpt.Check(ctx, "the file", in); err != nil {
 		return err
 	}

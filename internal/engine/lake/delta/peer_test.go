@@ -17,7 +17,8 @@ import (
 
 var histories = flag.Uint64("histories", 1, "the number of generated histories")
 
-// sparkTables are in testdata, each beside Spark's answer. The script delta-tables makes them.
+// sparkTables are tables in testdata, each stored with Spark's result for it. The script delta-tables creates
+// them.
 var sparkTables = []string{"vectors", "renamed", "ids", "widened", "types", "sidecars"}
 
 // peer calls the functions of testdata/peer.py, which uses deltalake and DuckDB.
@@ -49,7 +50,7 @@ func (p *peer) call(t *testing.T, result any, function string, arguments ...any)
 	}
 }
 
-// reading is a request to the peer for the rows of some files.
+// reading returns a request that asks the peer for the rows of the given files.
 func reading(t *testing.T, s *lake.Snapshot, files []*lake.File) object {
 	deleted := map[string][]uint64{}
 	for _, file := range files {
@@ -76,7 +77,8 @@ func TestSparksTablesGiveSparksAnswers(t *testing.T) {
 	}
 }
 
-// Others must find the deleted rows, and the settings, in a checkpoint that Millrace makes from Spark's.
+// If Millrace makes a checkpoint from Spark's checkpoint, other readers must still find the deleted rows and the
+// settings in it.
 func TestOthersReadOurCheckpointsOfSparksTables(t *testing.T) {
 	p := startPeer(t)
 	for _, name := range []string{"vectors", "sidecars"} {
@@ -93,7 +95,7 @@ func TestOthersReadOurCheckpointsOfSparksTables(t *testing.T) {
 	}
 }
 
-// removeBefore cleans a log.
+// removeBefore removes a log's files before a version, as log cleanup does.
 func removeBefore(dir string, version int64) {
 	for _, path := range must(filepath.Glob(filepath.Join(dir, "_delta_log", "0*"))) {
 		if filepath.Base(path) < fmt.Sprintf("%020d", version) {
@@ -102,7 +104,7 @@ func removeBefore(dir string, version int64) {
 	}
 }
 
-// deltalake and Millrace take turns at a table. Both must then read the same rows at every version.
+// deltalake and Millrace take turns writing to a table. Both must then read the same rows at every version.
 func TestGeneratedHistories(t *testing.T) {
 	p := startPeer(t)
 	for seed := range *histories {

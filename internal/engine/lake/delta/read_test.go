@@ -18,7 +18,7 @@ const (
 	vectorB = `"deletionVector":{"storageType":"p","pathOrInlineDv":"file:/lake/t/v.bin","offset":1,"sizeInBytes":40,"cardinality":6}`
 )
 
-// logs has small logs, and their files or refusals. They are also the fuzzer's seeds.
+// logs holds small logs, each with its expected files or refusal. They are also the fuzzer's seeds.
 var logs = map[string]struct {
 	commits []string
 	want    string

@@ -36,17 +36,17 @@ type schema struct {
 	partitionBy []string
 	partitions  []*column          // in the order of partitionBy
 	columns     map[string]*column // the other top-level columns of plain types, by their stored names
-	prefixBytes int                // strings of this length may be cut off in statistics
+	prefixBytes int                // strings of this length may be truncated in statistics
 	mapping     string             // see metadata.mapping
 	obstacle    string             // names a rule that keeps Millrace from writing
 }
 
-// column is a field of a plain type, as partition values and statistics see it.
+// column describes a field of a primitive type, for use with partition values and statistics.
 type column struct {
 	name, stored     string
 	kind             string // Delta's type, or "decimal"
 	precision, scale int
-	wasFloat         bool // the type was widened from float, whose text means another double
+	wasFloat         bool // widened from float, so old text would parse to a different double
 }
 
 // object is a JSON object of a schema. Its members have no fixed types.
@@ -59,7 +59,7 @@ func member[T any](o any, name string) T {
 	return value
 }
 
-// parseSchema reads the columns. Its errors continue "the Delta table X".
+// parseSchema reads the columns. Its error texts are meant to follow the words "the Delta table X".
 func parseSchema(p *protocol, m *metadata) (_ *schema, err error) {
 	s := &schema{columns: map[string]*column{}, mapping: m.mapping(), prefixBytes: prefixLength}
 	if n, err := strconv.Atoi(m.Configuration["delta.dataSkippingStringPrefixLength"]); err == nil {
@@ -153,7 +153,8 @@ func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.F
 	return fields, nil
 }
 
-// noteRules notes what a field's metadata demands of writers, and refuses a type change that is no widening.
+// noteRules records the rules that a field's metadata imposes on writers. It returns an error if the field's type
+// was changed other than by widening.
 func (s *schema) noteRules(field any, path string) error {
 	for _, key := range slices.Sorted(maps.Keys(member[object](field, "metadata"))) {
 		if rule := columnRules[key]; rule != "" {
@@ -172,10 +173,10 @@ func typeChanges(field any) []any {
 	return member[[]any](member[object](field, "metadata"), "delta.typeChanges")
 }
 
-// integerDigits has the decimal digits of each type of integer.
+// integerDigits maps each integer type to its number of decimal digits.
 var integerDigits = map[string]int{"byte": 3, "short": 5, "integer": 10, "long": 19}
 
-// wider lists the types that a type may become, except decimals.
+// wider maps a type to the types that it may be widened to, apart from decimals.
 var wider = map[string][]string{
 	"byte": {"short", "integer", "long", "double"}, "short": {"integer", "long", "double"}, "integer": {"long", "double"},
 	"float": {"double"}, "date": {"timestamp_ntz"},
@@ -229,7 +230,7 @@ func describe(columns []lake.Field, partitionBy []string) (*protocol, *metadata,
 	if err != nil {
 		return nil, nil, err
 	}
-	text, _ := json.Marshal(root) // it has only strings and booleans
+	text, _ := json.Marshal(root) // can't fail: it has only strings and booleans
 	m := &metadata{Schema: string(text), PartitionColumns: append([]string{}, partitionBy...), Configuration: map[string]string{}}
 	m.Format.Provider, m.Format.Options = "parquet", map[string]string{}
 	if len(partitionBy) >= len(columns) {
@@ -238,7 +239,8 @@ func describe(columns []lake.Field, partitionBy []string) (*protocol, *metadata,
 	return p, m, nil
 }
 
-// formatType returns a field's type as a schema has it, and adds the features that it needs to the protocol.
+// formatType returns a field's type in the form of a Delta schema. It adds the features that the type needs to the
+// protocol.
 func formatType(f lake.Field, p *protocol) (_ any, err error) {
 	children := make([]any, len(f.Children))
 	for i, child := range f.Children {

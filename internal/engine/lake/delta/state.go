@@ -20,7 +20,8 @@ import (
 
 const (
 	latestVersion = math.MaxInt64
-	// maxCatchUp is the number of new commits that are read one by one. Beyond it, a listing is faster.
+	// maxCatchUp is the maximum number of new commits that are read one by one. For more commits, listing the log
+	// is faster.
 	maxCatchUp = 20
 )
 
@@ -28,9 +29,9 @@ const (
 type state struct {
 	version    int64
 	time       time.Time
-	checksum   uint64 // of the version's commit; 0 if that is gone
+	checksum   uint64 // the checksum of the version's commit; 0 if that commit is gone
 	checkpoint checkpoint
-	commits    []*commit // all that follow the checkpoint
+	commits    []*commit // all commits after the checkpoint
 
 	protocol *protocol
 	metadata *metadata
@@ -43,7 +44,7 @@ func emptyState() *state {
 	return &state{version: -1, checkpoint: checkpoint{version: -1}, txns: map[string]*txn{}, domains: map[string]*domain{}}
 }
 
-// apply applies an action, unless it is about files.
+// apply applies an action to the state. It ignores actions that add or remove files.
 func (s *state) apply(a action) {
 	switch {
 	case a.Protocol != nil:
@@ -83,7 +84,7 @@ func (t *Table) advance(from *state, commits ...*commit) (_ *state, err error) {
 	return s, nil
 }
 
-// reach notes the commit of the state's version.
+// reach sets the state's version, checksum and time from a commit.
 func (s *state) reach(c *commit) {
 	s.version, s.checksum, s.time = c.version, c.checksum, timeIn(c.info.Timestamp)
 	if s.recordsTimes() {
@@ -91,7 +92,8 @@ func (s *state) reach(c *commit) {
 	}
 }
 
-// recordsTimes reports whether a commit's time is in the commit. Otherwise it is the time of the commit's file.
+// recordsTimes reports whether the table uses in-commit timestamps. Otherwise a commit's time is the modification
+// time of its file.
 func (s *state) recordsTimes() bool {
 	hasFeature := s.protocol != nil && slices.Contains(s.protocol.WriterFeatures, "inCommitTimestamp")
 	return hasFeature && s.metadata != nil && s.metadata.isOn("delta.enableInCommitTimestamps")
@@ -150,10 +152,10 @@ func (t *Table) current(ctx context.Context) (s *state, err error) {
 	return s, err
 }
 
-// catchUp reads the commits after a state without a listing. It returns nil if the log must be listed.
+// catchUp reads the commits after a state without listing the log. It returns nil if the log must be listed.
 //
-// The log is cleaned from its start. So while the state's own commit is there, a missing successor has never
-// existed. If that commit is gone or different, the log was cleaned, or the table was created again.
+// Old commits are always deleted first. So as long as the state's own commit exists, a missing successor has never
+// existed. If the state's commit is gone or different, the log was cleaned up, or the table was recreated.
 func (t *Table) catchUp(ctx context.Context, s *state) (*state, error) {
 	var commits []*commit
 	for len(commits) <= maxCatchUp {
@@ -188,7 +190,7 @@ func (t *Table) atVersion(ctx context.Context, version int64) (*state, error) {
 	return s, err
 }
 
-// stateOf returns the state of a snapshot, which another process may have taken.
+// stateOf returns the state of a snapshot. The snapshot may come from another process.
 func (t *Table) stateOf(ctx context.Context, snapshot *lake.Snapshot) (*state, error) {
 	t.lock.Lock()
 	known := []*state{t.latest, t.older}
@@ -220,12 +222,13 @@ func (t *Table) atTime(ctx context.Context, at time.Time) (*state, error) {
 		return nil, err
 	}
 	versions := slices.Sorted(maps.Keys(l.modified))
-	recorded := len(versions) // the index of the first commit that has its time in it
+	recorded := len(versions) // the index of the first commit with an in-commit timestamp
 	if s.recordsTimes() {
 		since, _ := strconv.ParseInt(s.metadata.Configuration["delta.inCommitTimestampEnablementVersion"], 10, 64)
 		recorded, _ = slices.BinarySearch(versions, since)
 	}
-	// Recorded times increase. Those of files need not, so the first later one ends the search.
+	// In-commit timestamps increase, so use a binary search for them. File times need not increase, so there the
+	// first later time ends the search.
 	count := recorded + sort.Search(len(versions)-recorded, func(i int) bool {
 		c, failed := t.readCommit(ctx, versions[recorded+i])
 		err = cmp.Or(err, failed)
@@ -244,10 +247,10 @@ func (t *Table) atTime(ctx context.Context, at time.Time) (*state, error) {
 	return t.atVersion(ctx, versions[count-1])
 }
 
-// replay returns the files of a state, oldest first, and the removes that no add has undone. Of the
-// checkpoint, it reads the given columns.
+// replay returns the live files of a state, oldest first, and the removes that no later add has undone. It reads
+// only the given columns of the checkpoint.
 func (t *Table) replay(ctx context.Context, s *state, columns ...string) (live []*add, removed []*remove, _ error) {
-	// A file with another deletion vector is another logical file.
+	// The same path with a different deletion vector is a different logical file.
 	type logicalFile struct{ path, vector string }
 	adds, removes := map[logicalFile]*add{}, map[logicalFile]*remove{}
 	apply := func(a action) {

@@ -16,7 +16,8 @@ import (
 const (
 	// prefixLength is the number of characters after which Spark cuts off a string in statistics.
 	prefixLength = 32
-	// exactDigits is the number of decimal digits that a double holds. Some writers pass decimals through one.
+	// exactDigits is the number of decimal digits that a double holds exactly. Some writers convert decimals to
+	// doubles for their statistics.
 	exactDigits = 15
 	// lastJulianYear is the last year for which Spark may use the Julian calendar.
 	lastJulianYear = 1582
@@ -24,8 +25,8 @@ const (
 	lastYearOfOddZones = 1972
 )
 
-// readStats returns a file's number of rows, or -1, and its bounds. Statistics are optional, so it ignores
-// unreadable ones.
+// readStats returns a file's row count, or -1, and its bounds. It ignores unreadable statistics, because
+// statistics are optional.
 func (s *schema) readStats(a *add) (rows int64, bounds map[string]lake.Bounds) {
 	text := cmp.Or(a.Stats, string(a.ParsedStats))
 	if !json.Valid([]byte(text)) {
@@ -43,7 +44,7 @@ func (s *schema) readStats(a *add) (rows int64, bounds map[string]lake.Bounds) {
 			s.readBounds(part, values, bounds)
 		}
 	}
-	if !isTight { // the count may include deleted rows, or not
+	if !isTight { // the count may or may not include deleted rows
 		for name, b := range bounds {
 			if b.Nulls != 0 && b.Nulls != rows {
 				bounds[name] = lake.Bounds{Min: b.Min, Max: b.Max, Nulls: -1}
@@ -83,8 +84,8 @@ func count(text string) int64 {
 	return -1
 }
 
-// bound turns a minimum or a maximum, in JSON, into a bound that holds for every writer. It returns nil if there
-// is none.
+// bound converts a minimum or a maximum from JSON to a bound that is safe to use, whichever program wrote it. It
+// returns nil if there is no safe bound.
 func (s *schema) bound(c *column, value string, isUpper bool) *string {
 	if c.kind == "timestamp" || c.kind == "timestamp_ntz" {
 		return c.timeBound(unquote(value), isUpper)
@@ -102,9 +103,9 @@ func (s *schema) bound(c *column, value string, isUpper bool) *string {
 		ok = len(strings.TrimLeft(strings.Replace(text, ".", "", 1), "-0")) <= exactDigits
 	case "string":
 		ok = value[0] == '"' && !strings.ContainsRune(text, 0)
-		whole := strings.TrimRight(text, "\uFFFD") // Spark's mark of a cut, or half of a character
+		whole := strings.TrimRight(text, "\uFFFD") // Spark's truncation mark, or half of a character
 		if mayBeCut := len(text) >= s.prefixBytes || whole != text; ok && mayBeCut && isUpper {
-			text, ok = above(strings.TrimSuffix(whole, "\x7F")) // another mark of a cut
+			text, ok = above(strings.TrimSuffix(whole, "\x7F")) // \x7F is another truncation mark
 		} else {
 			text = whole
 		}
@@ -115,7 +116,8 @@ func (s *schema) bound(c *column, value string, isUpper bool) *string {
 	return &text
 }
 
-// timeBound is bound for a timestamp. Writers cut off its microseconds, and the seconds of old time zones.
+// timeBound is like bound, for a timestamp. It allows for writers that drop the microseconds, or the seconds in
+// the offsets of old time zones.
 func (c *column) timeBound(text string, isUpper bool) *string {
 	at, ok := parseTime(text)
 	if !ok || at.Year() <= lastJulianYear {
@@ -142,8 +144,8 @@ func above(prefix string) (string, bool) {
 	return "", false
 }
 
-// members yields the names and the JSON values of an object, which must be valid JSON. It is several times as fast
-// as decoding into maps, which would be most of the time that it takes to list a table.
+// members yields the names and the JSON values of an object, which must be valid JSON. It is several times faster
+// than decoding into maps, which would dominate the time to list a table.
 func members(object string) iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
 		depth, start, name := 0, 0, ""
@@ -183,7 +185,7 @@ func unquote(value string) string {
 		return value[1 : len(value)-1]
 	}
 	var text string
-	_ = json.Unmarshal([]byte(value), &text) // it is valid
+	_ = json.Unmarshal([]byte(value), &text) // can't fail: the JSON is valid
 	return text
 }
 
@@ -202,7 +204,8 @@ func (s *schema) formatStats(file *lake.File) string {
 			lows[name], highs[name] = low, high
 		}
 	}
-	text, _ := json.Marshal(object{"numRecords": file.Rows, "minValues": lows, "maxValues": highs, "nullCount": nulls}) // all values are valid
+	// This can't fail, because all values are valid.
+	text, _ := json.Marshal(object{"numRecords": file.Rows, "minValues": lows, "maxValues": highs, "nullCount": nulls})
 	return string(text)
 }
 
@@ -243,7 +246,7 @@ func (c *column) statistic(bound *string, isUpper bool) any {
 			return at.Format("2006-01-02T15:04:05.000Z")
 		}
 		return at.Format("2006-01-02T15:04:05.000")
-	case "float", "double": // a float is written as its double, which stays right if the type is widened
+	case "float", "double": // write a float's exact double value, which stays right if the type is widened
 		x, _ := strconv.ParseFloat(text, 64)
 		if c.kind == "float" {
 			x = float64(float32(x))

@@ -8,14 +8,15 @@ import (
 	"strconv"
 )
 
-// Undone implements lake.Committer. It follows the restores from the latest version back to the writer's commit.
+// Undone implements lake.Committer. It walks back from the latest version to the writer's commit, and tracks the
+// RESTORE commits on the way.
 func (t *Table) Undone(ctx context.Context, writer string) (bool, error) {
 	s, err := t.currentOrEmpty(ctx)
 	if err != nil || s.txns[writer] == nil {
 		return false, err
 	}
 	isOwn := func(a action) bool { return a.Txn != nil && a.Txn.Writer == writer }
-	kept := s.version // the restores so far have undone the versions after this one
+	kept := s.version // the restores seen so far have undone all versions after kept
 	for commits, next := s.commits, s.checkpoint.version; ; {
 		for _, c := range slices.Backward(commits) {
 			if slices.ContainsFunc(c.actions, isOwn) {
@@ -34,7 +35,8 @@ func (t *Table) Undone(ctx context.Context, writer string) (bool, error) {
 	}
 }
 
-// restoredVersion returns the version that a RESTORE has brought back; -1 if it has named a time.
+// restoredVersion returns the version that a RESTORE has brought back. It returns -1 if the RESTORE gave a time
+// instead of a version.
 func (c *commit) restoredVersion() int64 {
 	switch version := member[any](c.info.Parameters, "version").(type) {
 	case float64:
@@ -47,7 +49,8 @@ func (c *commit) restoredVersion() int64 {
 	return -1
 }
 
-// commitsUpTo returns some commits that end with a version; none if the log was cleaned up to it.
+// commitsUpTo returns a few consecutive commits, the last of which has the given version. It returns no commits if
+// log cleanup has deleted that version.
 func (t *Table) commitsUpTo(ctx context.Context, last int64) ([]*commit, error) {
 	for _, first := range []int64{max(last+1-parallelReads, 0), last} {
 		if _, err := t.read(ctx, commitName(first)); !errors.Is(err, fs.ErrNotExist) {

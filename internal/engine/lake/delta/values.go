@@ -23,7 +23,8 @@ var (
 	decimalText = regexp.MustCompile(`^[-+]?\d{1,80}(\.\d{0,80})?([eE][-+]?\d\d?)?$`)
 )
 
-// values returns a file's partition values as lake.File has them. Its errors continue "the file X".
+// values returns a file's partition values in the form of lake.File.Values. Its error texts are meant to follow
+// the words "the file X".
 func (s *schema) values(stored map[string]*string) (map[string]*string, error) {
 	if len(s.partitions) == 0 {
 		return nil, nil
@@ -42,14 +43,15 @@ func (s *schema) values(stored map[string]*string) (map[string]*string, error) {
 			return nil, fmt.Errorf("has the partition value %.200q for %.200q, which is no %s", *text, c.name, c.duckType())
 		}
 	}
-	// Some writers leave out a NULL. But a value under an unknown name may be the one that is missing.
+	// Some writers omit NULL values, so a missing value is fine by itself. But if there is also a value under an
+	// unknown name, that may be the missing value.
 	if found < len(s.partitions) && found < len(stored) {
 		return nil, fmt.Errorf("has partition values for other columns than %.200q", s.partitionBy)
 	}
 	return values, nil
 }
 
-// lookUp finds a column's value. The exact name comes before names in another case.
+// lookUp finds a column's value. It prefers an exact match of the name, and otherwise ignores case.
 func lookUp(values map[string]*string, name string) (*string, bool) {
 	if value, ok := values[name]; ok {
 		return value, true
@@ -62,8 +64,8 @@ func lookUp(values map[string]*string, name string) (*string, bool) {
 	return nil, false
 }
 
-// canonical returns the one spelling of a value, which DuckDB casts exactly. Except for binary values, it is also
-// Delta's spelling of a partition value. It reports false if the text is no value of the column's type.
+// canonical returns the canonical spelling of a value, which DuckDB casts exactly. Except for binary values, it is
+// also Delta's spelling of a partition value. It returns false if the text is not a value of the column's type.
 func (c *column) canonical(text string) (string, bool) {
 	switch c.kind {
 	case "string":
@@ -117,9 +119,10 @@ func (c *column) canonicalDecimal(text string) (string, bool) {
 	return text, len(whole) <= c.precision-c.scale
 }
 
-// parseTime reads a timestamp. One without a zone is in UTC, because the log doesn't have its writer's zone.
+// parseTime parses a timestamp. A timestamp without a zone is taken as UTC, because the log doesn't record the
+// writer's zone.
 func parseTime(text string) (time.Time, bool) {
-	// Every form is brought to RFC 3339. To try several layouts would double the time that it takes to list a table.
+	// Normalize every form to RFC 3339. Trying several layouts would double the time to list a table.
 	text = strings.Replace(text, " ", "T", 1)
 	if len(text) == len(time.DateOnly) {
 		text += "T00:00:00"

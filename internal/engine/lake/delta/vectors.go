@@ -22,7 +22,7 @@ import (
 const (
 	vectorMagic    = 1681511377
 	maxVectorBytes = 256 << 20
-	uuidCharacters = 20 // in Z85
+	uuidCharacters = 20 // the length of a UUID in Z85 encoding
 	z85Digits      = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
 )
 
@@ -35,7 +35,7 @@ type vector struct {
 	Count   int64  `json:"cardinality"`
 }
 
-// id tells the vectors of one file apart. It is empty for nil.
+// id returns an ID that distinguishes the deletion vectors of one file. It returns "" if v is nil.
 func (v *vector) id() string {
 	switch {
 	case v == nil:
@@ -46,8 +46,8 @@ func (v *vector) id() string {
 	return fmt.Sprintf("%s%s@%d", v.Storage, v.Where, *v.Offset)
 }
 
-// deletes describes the deletion vector of a file that has a number of rows, or -1. In a file, the vector's bytes
-// include its length before it, and its checksum behind it.
+// deletes describes the deletion vector of a file. The argument rows is the file's row count, or -1. If the vector
+// is stored in a file, the returned byte range includes the length before the vector and the checksum after it.
 func (t *Table) deletes(a *add, rows int64) (d lake.Deletes, err error) {
 	v := a.Vector
 	d = lake.Deletes{Kind: lake.DeltaVector, Count: v.Count, Offset: 1, Length: int64(v.Bytes) + 8} // byte 0 is the file's version
@@ -129,7 +129,7 @@ func Deleted(ctx context.Context, storage lake.Storage, d lake.Deletes) (*roarin
 	return rows, nil
 }
 
-// decodeVector reads a bitmap that should have a number of rows, or any number for -1.
+// decodeVector decodes a bitmap, and checks that it has count rows. A count of -1 skips the check.
 func decodeVector(encoded []byte, count int64) (_ *roaring64.Bitmap, err error) {
 	defer recoverAs(&err)
 	if len(encoded) < 12 || binary.LittleEndian.Uint32(encoded) != vectorMagic {

@@ -16,8 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// A stream adds a manifest with each commit, and every reader opens all of them. So a commit merges our own small
-// manifests once there are enough. The list then grows only with the number of files.
+// A stream adds a manifest with each commit, and every reader must open all of them. So a commit merges Millrace's
+// own small manifests once there are enough. The manifest list then grows with the number of files, and not with
+// the number of commits.
 const (
 	ownManifestPrefix  = "millrace-"
 	smallManifestBytes = 256 << 10
@@ -27,7 +28,7 @@ const (
 // appending writes the manifests and the manifest list of one commit.
 type appending struct {
 	change *lake.Change
-	id     int64 // of the new snapshot
+	id     int64 // the ID of the new snapshot
 
 	// These belong to the latest attempt.
 	reader
@@ -69,7 +70,7 @@ func (a *appending) prepare(ctx context.Context, r reader) (request object, err 
 		header["parent-snapshot-id"] = fmt.Sprint(parent.ID)
 	}
 	list, err := writeAvro(listSchema(), header, manifests)
-	if err != nil { // a list of version 1 may lack counts
+	if err != nil { // a manifest list of format version 1 may lack counts
 		return nil, processor.Fatal("can't append to %s, because its manifest list is incomplete (%v): rewrite it, as with Spark's rewrite_manifests", r.name, err)
 	}
 	path := a.newPath(fmt.Sprintf("snap-%d-", s.ID))
@@ -93,8 +94,8 @@ func (a *appending) request(s snapshot) object {
 	}
 }
 
-// moveMain returns the update that makes a snapshot the current one. It repeats the branch's rules of retention,
-// because the update would erase them.
+// moveMain returns the update that makes a snapshot the current one. The update repeats the branch's retention
+// settings, because it would otherwise erase them.
 func (a *appending) moveMain(id int64) object {
 	update := object{}
 	for name, value := range a.Refs.Main {
@@ -104,7 +105,7 @@ func (a *appending) moveMain(id int64) object {
 	return update
 }
 
-// summary returns the summary of an append. Engines plan with its totals.
+// summary returns the snapshot summary for an append. Other engines use its totals for query planning.
 func summary(parent *snapshot, change *lake.Change) map[string]string {
 	added := map[string]int64{"data-files": int64(len(change.Add)), "records": 0, "files-size": 0, "delete-files": 0, "position-deletes": 0, "equality-deletes": 0}
 	for _, f := range change.Add {
@@ -129,8 +130,8 @@ func (a *appending) newPath(prefix string) string {
 	return location.Join(a.folder, metadataFolder, prefix+strings.ToLower(rand.Text())+".avro")
 }
 
-// spell returns a path in the table's bucket or file system as the catalog spells such paths, so that other
-// engines find it with their settings.
+// spell respells a path in the table's bucket or file system in the catalog's style, so that other engines can
+// open it with their settings.
 func (m *metadata) spell(path string) string {
 	theirs, ours := strings.TrimRight(m.Location, "/"), m.folder
 	key := location.Of(ours).Key
@@ -174,7 +175,7 @@ func (a *appending) merge(ctx context.Context, manifests []*manifest) ([]*manife
 	return slices.Insert(others, 0, merged), err
 }
 
-// widen gives a file's partition values the types that their columns have now.
+// widen converts a file's partition values to the current types of their columns.
 func (a *appending) widen(d *dataFile) (err error) {
 	for i, f := range a.specs[a.SpecID] {
 		c, _ := a.schema.column(f.Source)
@@ -187,8 +188,8 @@ func (a *appending) widen(d *dataFile) (err error) {
 	return nil
 }
 
-// writeAdded writes the manifest of the new files, unless an earlier attempt has. Its entries inherit their
-// sequence number from the list, so it stays valid after a lost race.
+// writeAdded writes the manifest of the new files, unless an earlier attempt has written it. Its entries inherit
+// their sequence number from the manifest list, so the manifest can be reused after a lost race.
 func (a *appending) writeAdded(ctx context.Context) (err error) {
 	if a.added != nil && a.added.SpecID == a.SpecID {
 		a.added.Sequence, a.added.MinSequence = a.sequence, a.sequence
@@ -239,7 +240,8 @@ func (d *dataFile) addStatistics(id int32, t primitive, b lake.Bounds) {
 	}
 	if upper := t.encodeBound(b.Max); len(upper) > 0 {
 		if d.Upper = append(d.Upper, statistic[[]byte]{id, upper}); t.isFloat() {
-			d.NaNs = append(d.NaNs, statistic[int64]{id, 0}) // NaN would be above the bound
+			// The column has no NaN, because NaN would exceed the upper bound.
+			d.NaNs = append(d.NaNs, statistic[int64]{id, 0})
 		}
 	}
 }
@@ -278,7 +280,7 @@ func (a *appending) writeManifest(ctx context.Context, entries []*entry) (*manif
 		}
 		partition, *m.Partitions = append(partition, optional(f.ID, name, c.t.avroType(f.ID))), append(*m.Partitions, c.t.span(values))
 	}
-	specText, _ := json.Marshal(spec) // it has only numbers and text
+	specText, _ := json.Marshal(spec) // can't fail: it has only numbers and text
 	content, err := writeAvro(manifestSchema(partition), map[string]string{
 		"content": "data", "schema": string(a.schema.text), "schema-id": fmt.Sprint(a.SchemaID),
 		"partition-spec": string(specText), "partition-spec-id": fmt.Sprint(a.SpecID),

@@ -19,14 +19,15 @@ const (
 	deleted
 )
 
-// The contents of a file. A manifest has data, or else deletes of both kinds.
+// The kinds of content that a file can have. A manifest lists either data files, or delete files of both kinds.
 const (
 	dataContent = iota
 	positionsContent
 	equalityContent
 )
 
-// maxRecords limits the manifests in a list, and the files in a manifest. Compression hides their number.
+// maxRecords limits the number of manifests in a list, and of files in a manifest. A limit on the file's size is
+// not enough, because the file is compressed.
 const maxRecords = 1 << 20
 
 // manifest is a record of a manifest list. Version 1 has no content and no sequence numbers, and may lack the counts.
@@ -60,7 +61,8 @@ type partitionSpan struct {
 	Upper   *[]byte `avro:"upper_bound"`
 }
 
-// entry is a record of a manifest. Without a snapshot or sequence numbers, it has those of the manifest.
+// entry is a record of a manifest. If it lacks a snapshot ID or sequence numbers, it inherits them from the
+// manifest.
 type entry struct {
 	Status       int32    `avro:"status"`
 	Snapshot     *int64   `avro:"snapshot_id"`
@@ -83,22 +85,23 @@ type dataFile struct {
 	Lower     []statistic[[]byte] `avro:"lower_bounds"`
 	Upper     []statistic[[]byte] `avro:"upper_bounds"`
 	Key       []byte              `avro:"key_metadata"`
-	// A delete file may name its only data file. A deletion vector does, and says where it is in its own file.
+	// A delete file may name the one data file that it applies to. A deletion vector always does, and also gives
+	// its position within its own file.
 	Of     string `avro:"referenced_data_file"`
 	Offset *int64 `avro:"content_offset"`
 	Length *int64 `avro:"content_size_in_bytes"`
 
 	specID int32
-	values []any // Partition in the order of the spec's fields
+	values []any // the values of Partition, in the order of the spec's fields
 }
 
-// statistic belongs to the column with a field ID.
+// statistic is a value that describes one column, identified by its field ID.
 type statistic[T any] struct {
 	ID    int32 `avro:"key"`
 	Value T     `avro:"value"`
 }
 
-// readAvro calls a function for each record of a file, until it returns false. The first function gets the schema.
+// readAvro calls begin with a file's schema. Then it calls each for every record, until each returns false.
 func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*T) bool) error {
 	options := []avro.SchemaOpt{avro.WithLaxNames(nil)}
 	for _, raw := range []string{"date", "time-micros", "timestamp-micros", "timestamp-nanos", "decimal", "uuid"} {
@@ -123,8 +126,8 @@ func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*
 	return fmt.Errorf("it has %d records or more", maxRecords)
 }
 
-// inflater is Avro's codec deflate with one decoder for all blocks. pyiceberg writes a block for each entry of
-// a manifest, and a new decoder for each would take most of the time.
+// inflater is Avro's deflate codec, with one decoder for all blocks. pyiceberg writes one block per manifest
+// entry, so creating a decoder for each block would take most of the time.
 type inflater struct {
 	ocf.Codec
 	decoder io.Reader
@@ -259,7 +262,7 @@ func (t primitive) avroType(id int32) any {
 	return t.name
 }
 
-// avroName returns a name that is valid in Avro, as other writers make it.
+// avroName converts a name to a valid Avro name, in the same way as other Iceberg writers.
 func avroName(name string) string {
 	var valid strings.Builder
 	for at, r := range name {

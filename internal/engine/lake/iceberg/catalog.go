@@ -24,13 +24,13 @@ import (
 const (
 	// requestTimeout limits one request to a catalog, with its answer.
 	requestTimeout = 2 * time.Minute
-	// urlForm is the remedy for a malformed URL.
+	// urlForm is the advice for a malformed URL.
 	urlForm = "write iceberg://HOST/NAMESPACE/TABLE, and after ? any of warehouse=NAME, path=/PATH/OF/THE/API and tls=true or false, with & between them"
 )
 
 // inCatalog is a table in a REST catalog.
 //
-// Requests go only to the address in the table's URL. Of the catalog's settings only those count that shape a
+// Requests go only to the address in the table's URL. The catalog's settings are used only if they affect a
 // request's path. Other endpoints, and credentials for the table's files, are ignored.
 type inCatalog struct {
 	table
@@ -69,7 +69,7 @@ func InCatalog(storage lake.Storage, rules *network.Rules, tableURL string) (lak
 
 func (c *inCatalog) parseNames(to *url.URL) error {
 	names := strings.Split(strings.Trim(to.EscapedPath(), "/"), "/")
-	if len(names) == 1 { // as in SQL
+	if len(names) == 1 { // also accept NAMESPACE.TABLE, as in SQL
 		names = strings.Split(names[0], ".")
 	}
 	for i := range names {
@@ -107,7 +107,7 @@ func (c *inCatalog) parseParameters(to *url.URL) error {
 	return nil
 }
 
-// configure asks the catalog, once, how it spells the paths of requests.
+// configure fetches the catalog's configuration, once, and returns the paths for later requests.
 func (c *inCatalog) configure(ctx context.Context) (*routes, error) {
 	if r := c.routes.Load(); r != nil {
 		return r, nil
@@ -144,7 +144,7 @@ func (c *inCatalog) configure(ctx context.Context) (*routes, error) {
 	return r, nil
 }
 
-// escape also escapes the plus sign, which some catalogs take for a space.
+// escape escapes a name for a URL path. It also escapes the plus sign, which some catalogs read as a space.
 func escape(name string) string { return strings.ReplaceAll(url.QueryEscape(name), "+", "%20") }
 
 func unescape(text string) string {
@@ -161,7 +161,8 @@ func (c *inCatalog) loadTable(ctx context.Context) (*metadata, error) {
 		return nil, err
 	}
 	m, err := c.callForTable(ctx, r.table, nil)
-	// A proxy in front of a stopped catalog may answer 404 too, and a writer's epoch must not seem lost then.
+	// Trust a 404 only if it comes from the catalog itself. A proxy in front of a stopped catalog may answer 404
+	// too, which must not make a writer's epoch seem lost.
 	if answer, _ := errors.AsType[refusal](err); answer.status == http.StatusNotFound && answer.isCatalogs {
 		return nil, noTable(c.name + ": the catalog has no such table")
 	}
@@ -185,7 +186,7 @@ func (c *inCatalog) callForTable(ctx context.Context, path string, body any) (*m
 	return m, nil
 }
 
-// call sends a GET, or a POST if there is a body, and decodes the answer unless that is nil.
+// call sends a GET, or a POST if there is a body. It decodes the response into answer, unless answer is nil.
 func (c *inCatalog) call(ctx context.Context, path string, body, answer any) (err error) {
 	method, content, token := http.MethodGet, []byte(nil), ""
 	if body != nil {
@@ -225,8 +226,8 @@ func (c *inCatalog) call(ctx context.Context, path string, body, answer any) (er
 // refusal is a catalog's answer with an error status.
 type refusal struct {
 	status     int
-	isCatalogs bool // the answer has the form of a catalog's error
-	error           // a *processor.Failure if a retry would repeat it
+	isCatalogs bool // the response has the format of a catalog's error
+	error           // a *processor.Failure if a retry would fail in the same way
 }
 
 func (r refusal) Unwrap() error { return r.error }
@@ -239,7 +240,7 @@ func statusOf(err error) int {
 
 func (c *inCatalog) explain(status int, content []byte, token string) error {
 	var answer struct{ Error struct{ Message string } }
-	_ = json.Unmarshal(content, &answer) // a proxy's answer has no message
+	_ = json.Unmarshal(content, &answer) // ignore errors: a proxy's response has no message
 	message := cmp.Or(answer.Error.Message, http.StatusText(status))
 	if token != "" {
 		message = strings.ReplaceAll(message, token, "(the token)")

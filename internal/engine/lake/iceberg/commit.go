@@ -17,10 +17,10 @@ import (
 )
 
 const (
-	// writtenFormat is the only version of the specification that commits follow.
+	// writtenFormat is the only Iceberg format version that commits support.
 	writtenFormat = 2
-	// epochProperty and a writer's name make the table property that holds its last epoch. A snapshot's
-	// summary would not do, because snapshots expire.
+	// epochProperty is the prefix of the table property that holds a writer's last epoch. The writer's name
+	// follows it. The epoch can't go into a snapshot's summary, because snapshots expire.
 	epochProperty = "millrace.epoch."
 	// writerProperty names a snapshot's writer in its summary.
 	writerProperty = "millrace.writer"
@@ -35,7 +35,7 @@ const (
 // object is a JSON object in a request.
 type object = map[string]any
 
-// CheckWritable implements lake.Committer. The snapshot is from this table's method Snapshot.
+// CheckWritable implements lake.Committer. The snapshot must come from this table's Snapshot method.
 func (c *inCatalog) CheckWritable(*lake.Snapshot) error {
 	if m := c.loaded.Load(); m != nil {
 		_, err := m.writable()
@@ -44,7 +44,8 @@ func (c *inCatalog) CheckWritable(*lake.Snapshot) error {
 	return nil // Commit checks again
 }
 
-// writable returns the current schema, unless the table has a feature that an append would have to know.
+// writable returns the current schema. It returns an error if the table has a feature that an append would have to
+// support.
 func (m *metadata) writable() (*schema, error) {
 	refuse := func(format string, args ...any) (*schema, error) {
 		return nil, processor.Fatal("can't append to the Iceberg table %s, because it has %s: write to a new table", m.name, fmt.Sprintf(format, args...))
@@ -109,7 +110,7 @@ func (c *inCatalog) Undone(ctx context.Context, writer string) (bool, error) {
 		}
 	}
 	s := m.byID[m.Current]
-	for range m.Snapshots { // a damaged table may have a cycle
+	for range m.Snapshots { // bound the loop, because a damaged table may have a cycle
 		switch {
 		case own == nil || s == own:
 			return false, nil
@@ -123,7 +124,8 @@ func (c *inCatalog) Undone(ctx context.Context, writer string) (bool, error) {
 	return false, nil
 }
 
-// NewFolder implements lake.Committer. The catalog chooses the folder, for a table that it only stages.
+// NewFolder implements lake.Committer. It asks the catalog to stage the table without creating it, so that the
+// catalog chooses the folder.
 func (c *inCatalog) NewFolder(ctx context.Context) (string, error) {
 	placeholder := object{"type": "struct", "fields": []object{{"id": 1, "name": "id", "type": "long", "required": false}}}
 	m, err := c.create(ctx, object{"schema": placeholder, "stage-create": true})
@@ -136,7 +138,8 @@ func (c *inCatalog) NewFolder(ctx context.Context) (string, error) {
 	return m.folder, nil
 }
 
-// create asks the catalog for a new table. Like the folder of another output, a missing namespace is created.
+// create asks the catalog to create a table. It also creates a missing namespace, just as other outputs create a
+// missing folder.
 func (c *inCatalog) create(ctx context.Context, request object) (*metadata, error) {
 	r, err := c.configure(ctx)
 	if err != nil {
@@ -156,8 +159,8 @@ func (c *inCatalog) create(ctx context.Context, request object) (*metadata, erro
 	return c.callForTable(ctx, r.tables, request)
 }
 
-// loadOrCreate returns the table's metadata. A new table is empty at first. If the process dies before it has
-// appended, the next attempt appends to the empty table.
+// loadOrCreate returns the table's metadata, and creates an empty table if there is none. If the process dies
+// before it appends, the next attempt appends to that empty table.
 func (c *inCatalog) loadOrCreate(ctx context.Context, change *lake.Change) (*metadata, error) {
 	m, err := c.load(ctx)
 	if !errors.Is(err, fs.ErrNotExist) {
@@ -215,9 +218,9 @@ func (m *metadata) checkUnchanged(change *lake.Change) error {
 
 // Commit implements lake.Committer.
 //
-// One request adds the snapshot and sets the writer's epoch, on the condition that the table still has the
-// snapshot at which the epoch was read. So of all requests for one epoch at most one succeeds, however late it
-// arrives. After any failure, the epoch in the table tells whether the commit was made.
+// One request adds the snapshot and sets the writer's epoch. The request is conditional: the table's current
+// snapshot must still be the one at which the epoch was read. So at most one request for an epoch succeeds, no
+// matter how late it arrives. After any failure, the epoch in the table tells whether the commit succeeded.
 func (c *inCatalog) Commit(ctx context.Context, change *lake.Change) error {
 	if len(change.Remove) > 0 || change.Replaces != lake.ReplacesNothing {
 		return processor.Fatal("Millrace only appends to Iceberg tables, and can't replace files in %s: write to a new table, or to a Delta table", c.name)
@@ -234,7 +237,8 @@ func (c *inCatalog) Commit(ctx context.Context, change *lake.Change) error {
 			return err
 		}
 		if previous != nil {
-			// Catalogs differ in the status for a stale request, so the table tells whether it was a race.
+			// Catalogs return different statuses for a stale request, so also check whether the table has changed
+			// to detect a race.
 			if m.LastSequence != previous.LastSequence || statusOf(failure) == http.StatusConflict {
 				races++
 			} else {

@@ -23,7 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// lab is a table in the real catalog, whose namespace is the name of its test. Its data files have only names.
+// lab is a table in the real catalog. Its namespace is the name of the test. Its data files exist only as names.
 type lab struct {
 	*testing.T
 	address string
@@ -80,8 +80,9 @@ func (l lab) update(updates ...object) {
 	check(l, l.table.call(l.Context(), l.table.routes.Load().table, object{"requirements": []object{}, "updates": updates}, nil))
 }
 
-// proxy returns the address of a proxy to the catalog. For each POST, a function may pass it on, now or later, and
-// returns the status for the client, or 0 for the catalog's answer.
+// proxy starts a proxy to the catalog, and returns its address. It calls post for each POST request. That function
+// may forward the request by calling pass, now or later. It returns the status for the client, or 0 to send the
+// catalog's response.
 func (l lab) proxy(post func(pass func() int) int) string {
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, answer, status := must(io.ReadAll(r.Body)), []byte(nil), 0
@@ -106,7 +107,7 @@ func (l lab) proxy(post func(pass func() int) int) string {
 	return proxy.Listener.Addr().String()
 }
 
-// Each of four writers runs twice at once, and all create the table.
+// Each of four writers runs twice concurrently, and all of them try to create the table.
 func racesAndLostAnswers(l lab) {
 	lossy := l.proxy(func(pass func() int) int {
 		fate := rand.N(4)
@@ -141,7 +142,7 @@ func racesAndLostAnswers(l lab) {
 	}
 }
 
-// A request that reaches the catalog after its repetition is refused, also if it adds no file.
+// A request that reaches the catalog after its own retry is refused, even if it adds no file.
 func lateRequest(l lab) {
 	check(l, l.table.Commit(l.Context(), l.change("w", 5)))
 	held := make(chan func() int, maxFailures)
@@ -208,7 +209,8 @@ func (l lab) pyiceberg(script string) string {
 }
 
 func partitionsOfEveryType(l lab) {
-	// The text is DuckDB's. The last two are what pyiceberg finds, and what we read back if that differs from the text.
+	// The field text is DuckDB's text of the value, and python is what pyiceberg reads. The field back is what we
+	// read back, if that differs from text.
 	cases := []struct{ duck, text, python, back string }{
 		{"BOOLEAN", "true", "True", ""},
 		{"INTEGER", "-7", "-7", ""},

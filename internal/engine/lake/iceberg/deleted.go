@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/lake/delta"
 )
 
-// maxPosition limits the number of a deleted row, and with it the size of the bitmap.
+// maxPosition limits the row number of a deleted row, and thereby the size of the bitmap.
 const maxPosition = 1 << 32
 
 // Deleted returns the numbers of the rows that a deletion vector or a file of positional deletes removes.
@@ -35,7 +35,7 @@ func Deleted(ctx context.Context, storage lake.Storage, d lake.Deletes) (*roarin
 	return rows, cmp.Or(context.Cause(ctx), in.failure, err)
 }
 
-// watched remembers a failure to read, which a retry may mend, and which must not pass for damage.
+// watched remembers a read error. A retry may fix such an error, so it must not be mistaken for a damaged file.
 type watched struct {
 	lake.Opened
 	failure error
@@ -84,7 +84,8 @@ func readPositions(ctx context.Context, in *io.SectionReader, of string, rows *r
 	return nil
 }
 
-// fits reports whether a column claims no more bytes than its file has. The reader allocates that many.
+// fits reports whether a column's declared size is within the size of its file. The check is needed because the
+// reader allocates the declared size.
 func fits(group *file.RowGroupReader, column int, size int64) bool {
 	chunk, err := group.MetaData().ColumnChunk(column)
 	return err == nil && chunk.TotalCompressedSize() <= size

@@ -14,7 +14,7 @@ import (
 const (
 	// pathFieldID is the field ID of the column file_path in a file of positional deletes.
 	pathFieldID = 2147483546
-	// maxDeleteMatches limits the pairs of a data file and a delete file, because a plan holds each.
+	// maxDeleteMatches limits the number of (data file, delete file) pairs, because a plan stores every pair.
 	maxDeleteMatches = 5_000_000
 )
 
@@ -33,10 +33,11 @@ type deleteFile struct {
 	isEquality   bool
 	sequence     int64
 	partition    string
-	lower, upper string // enclose the paths of its data files; empty if unknown
+	lower, upper string // bounds for the paths of its data files; empty if unknown
 }
 
-// everyPartition is the partition of a delete file in a spec without fields. Its equality deletes apply everywhere.
+// everyPartition is the partition key of a delete file in an unpartitioned spec. The equality deletes of such a
+// file apply to all partitions.
 const everyPartition = ""
 
 // readDeletes reads the manifests of a snapshot's delete files.
@@ -106,8 +107,9 @@ func (x *deleteIndex) add(f deleteFile) error {
 	return nil
 }
 
-// partitionOf returns a key that is equal for the files of one partition, also if its columns were widened between
-// them. It may be equal for other partitions too, which does no harm: positional deletes name their files.
+// partitionOf returns a key that is the same for all files of one partition, even if the partition's columns were
+// widened in between. Different partitions may share a key. That is harmless, because positional deletes name
+// their data files.
 func (m *metadata) partitionOf(d *dataFile) string {
 	var key strings.Builder
 	for i, f := range m.specs[d.specID] {
@@ -125,8 +127,9 @@ func (m *metadata) partitionOf(d *dataFile) string {
 	return key.String()
 }
 
-// of returns the deletes of a data file. Positional deletes apply to the files of their own commit and of
-// earlier ones, and equality deletes only to earlier ones. A deletion vector includes the positional deletes.
+// of returns the deletes that apply to a data file. Positional deletes apply to the files of their own commit and
+// of earlier commits. Equality deletes apply only to the files of earlier commits. A deletion vector replaces the
+// file's positional deletes, because it includes them.
 func (x *deleteIndex) of(e *entry) ([]lake.Deletes, error) {
 	if len(x.byPath)+len(x.byPartition)+len(x.equality) == 0 {
 		return nil, nil

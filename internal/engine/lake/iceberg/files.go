@@ -60,7 +60,8 @@ func (l *listing) all(ctx context.Context, id int64, yield func(*lake.File) bool
 
 func hasData(m *manifest) bool { return m.Content == dataContent }
 
-// once passes files on, and refuses one that comes twice. The specification leaves the rows of such a table undefined.
+// once wraps yield so that it returns an error if a file appears twice. The Iceberg specification leaves the rows
+// of such a table undefined.
 func (l *listing) once(yield func(*lake.File) bool) func(*lake.File) error {
 	seen := map[string]bool{}
 	return func(f *lake.File) error {
@@ -82,7 +83,7 @@ func (l *listing) appended(ctx context.Context, after, last int64, yield func(*l
 		if isCycle := steps == len(l.byID); s == nil || s.Parent == nil || isCycle {
 			return processor.Fatal("the Iceberg table %s no longer has all snapshots since %d, because they have expired or it was rolled back", l.name, after)
 		}
-		if s.Summary["operation"] != "replace" { // a compaction
+		if s.Summary["operation"] != "replace" { // skip compactions
 			chain = append(chain, s)
 		}
 		id = *s.Parent
@@ -91,8 +92,9 @@ func (l *listing) appended(ctx context.Context, after, last int64, yield func(*l
 	return inOrder(ctx, chain, l.addedBy, l.once(yield))
 }
 
-// addedBy returns the files that a snapshot has added, and refuses a snapshot that removes rows. The operation's
-// name doesn't tell: an overwrite of a new partition, or a merge that only inserts, removes none.
+// addedBy returns the files that a snapshot has added. It returns an error if the snapshot removes rows. The
+// operation's name is not enough to tell: an overwrite of a new partition, or a merge that only inserts, removes
+// no rows.
 func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File, err error) {
 	changesRows := processor.Fatal("the snapshot %d of the Iceberg table %s updates or deletes rows, and --incremental reads only appended rows", s.ID, l.name)
 	if slices.ContainsFunc([]string{"deleted-data-files", "deleted-records", "added-delete-files"}, s.counts) {
@@ -111,7 +113,7 @@ func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File,
 			switch isAdded := e.Status == added; {
 			case *e.Snapshot != s.ID || e.Status == existing:
 				return nil
-			case !isData && !isAdded: // deletes that apply to no file any more
+			case !isData && !isAdded: // ignore the removal of a delete file that no longer applies
 				return nil
 			case !isData || !isAdded:
 				return changesRows
@@ -127,7 +129,7 @@ func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File,
 	return files, nil
 }
 
-// file describes a data file, but for its deleted rows.
+// file describes a data file, without its deleted rows.
 func (l *listing) file(d *dataFile) (*lake.File, error) {
 	if err := l.checkFormat(d, "data", "PARQUET"); err != nil {
 		return nil, err
@@ -159,7 +161,8 @@ func (r reader) checkFormat(d *dataFile, kind string, known ...string) error {
 	return nil
 }
 
-// setValue records a partition value. Files that were imported from Hive lack their partition columns.
+// setValue records a file's partition value. The value is needed because files that were imported from Hive lack
+// their partition columns.
 func setValue(f *lake.File, c column, value any) (ok bool) {
 	if f.Values == nil {
 		f.Values = map[string]*string{}
@@ -172,7 +175,7 @@ func setValue(f *lake.File, c column, value any) (ok bool) {
 	return ok
 }
 
-// addTransformBounds takes the bounds that a file's statistics lack from its partition.
+// addTransformBounds derives bounds from a file's partition value, where the file's statistics have none.
 func addTransformBounds(f *lake.File, c column, transform string, value any) {
 	b := f.Bounds[c.name]
 	if b.Min != nil && b.Max != nil {

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// uncompressed returns a file in a form in which a changed byte changes one value.
+// uncompressed returns a file without compression, so that changing one byte changes one value.
 func uncompressed(path string, content []byte) []byte {
 	if !strings.HasSuffix(path, ".avro") {
 		return must(gunzip(content))
@@ -39,8 +39,8 @@ func uncompressed(path string, content []byte) []byte {
 	}
 }
 
-// FuzzTable splices bytes into one file of a table. The table is then read or refused for good, and names no
-// file outside its folder.
+// FuzzTable splices bytes into one file of a table. The table must then either be readable or fail with a fatal
+// error, and must refer to no file outside its folder.
 func FuzzTable(f *testing.F) {
 	type target struct {
 		table memory
@@ -98,7 +98,7 @@ func readAll(t *testing.T, storage memory) []error {
 	return errs
 }
 
-// Each byte in turn becomes the number 2^31-1, which a reader must not take for a size.
+// Each byte in turn is replaced by the number 2^31-1, which a reader must not trust as a size.
 func TestLargeNumbersInPositionalDeletesCostNoMemory(t *testing.T) {
 	longtest.Skip(t)
 	storage := sparkTable("positions")

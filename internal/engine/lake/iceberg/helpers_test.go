@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/lake"
 )
 
-// memory is a storage that can only be read. It has the content of each path.
+// memory is a read-only storage. It maps each path to its content.
 type memory map[string][]byte
 
 type opened struct{ *bytes.Reader }
@@ -45,7 +45,7 @@ func (m memory) List(_ context.Context, folder, _ string) iter.Seq2[lake.Entry, 
 func (memory) Create(context.Context, string, []byte) error  { return fs.ErrPermission }
 func (memory) Replace(context.Context, string, []byte) error { return fs.ErrPermission }
 
-// must returns a value that a test's own tools can't fail to make.
+// must returns the value, and panics on an error. It is for test setup that can't fail.
 func must[T any](value T, err error) T {
 	if err != nil {
 		panic(err)
@@ -98,8 +98,9 @@ func current(ctx context.Context, table lake.Table) ([]*lake.File, error) {
 	return collect(table.Files(ctx, s))
 }
 
-// made is a table in /t that iceberg-go writes, for the cases that no writer at hand makes. Its spec 0 has no fields, and its spec 1
-// partitions by the column p. Snapshot n has the sequence number n, and was committed n seconds after 1970.
+// made is a table in /t that iceberg-go writes, for the cases that no available writer produces. Its spec 0 has no
+// fields, and its spec 1 partitions by the column p. Snapshot n has the sequence number n, and was committed n
+// seconds after 1970.
 type made struct {
 	memory
 	json      object
@@ -121,7 +122,7 @@ func newMade(more ...ice.NestedField) *made {
 // unpartitioned is the partition of a file in spec 0.
 const unpartitioned = -1
 
-// file begins the description of a file. Its name's extension is its format.
+// file starts the description of a file. The extension of the name determines the format.
 func (m *made) file(content ice.ManifestEntryContent, name string, p int32) *ice.DataFileBuilder {
 	spec, values := m.specs[1], map[int]any{1000: p}
 	if p == unpartitioned {

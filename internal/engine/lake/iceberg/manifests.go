@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// readAhead is the number of files that are read at once. In a bucket each costs a round trip.
+// readAhead is the number of files that are read at once. In a bucket, each file costs a round trip.
 const readAhead = 16
 
 // errStopped ends a listing whose consumer wants no more files.
@@ -28,7 +28,7 @@ type reader struct {
 	storage lake.Storage
 }
 
-// read returns the place and the content of a file that the table names.
+// read returns the resolved path and the content of a file that the table refers to.
 func (r reader) read(ctx context.Context, named string) (path string, content []byte, err error) {
 	if path, err = r.resolve(named); err != nil {
 		return "", nil, err
@@ -58,7 +58,7 @@ func (r reader) manifests(ctx context.Context, s *snapshot) (list []*manifest, e
 		})
 	})
 	err = cmp.Or(refusal, err)
-	if err == nil && len(list) == 0 && s.counts("total-data-files") { // Avro has no end mark
+	if err == nil && len(list) == 0 && s.counts("total-data-files") { // detect truncation: Avro has no end marker
 		err = damaged(path, io.ErrUnexpectedEOF)
 	}
 	return list, err
@@ -67,8 +67,8 @@ func (r reader) manifests(ctx context.Context, s *snapshot) (list []*manifest, e
 // counts reports whether the summary has a number other than 0 under a key.
 func (s *snapshot) counts(key string) bool { return s.Summary[key] != "" && s.Summary[key] != "0" }
 
-// entries calls a function for each entry of a manifest. Each has its snapshot and its number of rows, and unless
-// it is deleted, its sequence number.
+// entries calls a function for each entry of a manifest. Every entry has a snapshot ID and a row count. Entries
+// that are not deleted also have a sequence number.
 func (r reader) entries(ctx context.Context, m *manifest, each func(*entry) error) error {
 	if len(m.Key) > 0 {
 		return r.encrypted()
@@ -97,7 +97,7 @@ func (r reader) entries(ctx context.Context, m *manifest, each func(*entry) erro
 			return refusal == nil
 		})
 	})
-	if err = cmp.Or(refusal, err); err == nil && missing > 0 { // Avro has no end mark
+	if err = cmp.Or(refusal, err); err == nil && missing > 0 { // detect truncation: Avro has no end marker
 		return damaged(path, fmt.Errorf("it lacks %d of its entries", missing))
 	}
 	return err
@@ -105,7 +105,8 @@ func (r reader) entries(ctx context.Context, m *manifest, each func(*entry) erro
 
 func orZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
-// complete gives an entry what it inherits from its manifest, and reports whether it is valid then.
+// complete fills in the fields that an entry inherits from its manifest, and reports whether the entry is then
+// valid.
 func (e *entry) complete(m *manifest, partitionNames []string) bool {
 	if e.Snapshot = cmp.Or(e.Snapshot, m.Snapshot); e.Status == added || m.Sequence == 0 {
 		e.Sequence, e.FileSequence = cmp.Or(e.Sequence, &m.Sequence), cmp.Or(e.FileSequence, &m.Sequence)

@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// noSnapshot is the version of a table that has none.
+	// noSnapshot is the version of a table without snapshots.
 	noSnapshot = -1
 	// newestFormat is the last version of the specification that this package knows.
 	newestFormat = 3
@@ -26,14 +26,15 @@ const (
 	maxPathBytes = 4096
 )
 
-// metadata is a table's metadata file. It doesn't change after parseMetadata and its caller have returned.
+// metadata is a table's metadata file. The caller of parseMetadata fills in a few fields; after that, it is
+// immutable.
 type metadata struct {
 	Format       int               `json:"format-version"`
 	UUID         string            `json:"table-uuid"`
 	Location     string            `json:"location"`
 	LastSequence int64             `json:"last-sequence-number"`
 	UpdatedMs    int64             `json:"last-updated-ms"`
-	Schemas      []json.RawMessage `json:"schemas"` // only the one that is read must be supported
+	Schemas      []json.RawMessage `json:"schemas"` // kept raw, so that only the schema in use must be supported
 	SchemaID     int               `json:"current-schema-id"`
 	Specs        []partitionSpec   `json:"partition-specs"`
 	SpecID       int32             `json:"default-spec-id"`
@@ -118,7 +119,7 @@ func gunzip(content []byte) ([]byte, error) {
 	return content, err
 }
 
-// index checks what every use of the metadata relies on, and fills the unexported fields.
+// index validates the invariants that all users of the metadata rely on, and fills in the unexported fields.
 func (m *metadata) index() error {
 	if m.folder = lake.Canonical(m.Location); m.Format < 1 || !location.IsAbs(m.folder) {
 		return errors.New("it lacks format-version or an absolute location")
@@ -146,13 +147,14 @@ func (m *metadata) index() error {
 	return nil
 }
 
-// id returns the table's unique ID. The earliest tables have none.
+// id returns the table's unique ID. Very old tables have no ID, so their location is used instead.
 func (m *metadata) id() string { return cmp.Or(m.UUID, m.Location) }
 
-// resolve returns where a file that the table names is.
+// resolve returns the actual path of a file that the table refers to.
 //
-// Iceberg records absolute paths. A path below the recorded location is looked for below the folder where the
-// table was found, so a copy reads its own files, and never those of the original. No path leaves that folder.
+// Iceberg records absolute paths. A path below the table's recorded location is mapped into the folder where the
+// table was found. So a copy of a table reads its own files, and never the original's. The result is always inside
+// that folder.
 func (m *metadata) resolve(path string) (string, error) {
 	if len(path) > maxPathBytes {
 		return "", damaged(m.path, fmt.Errorf("the table names a path of %d bytes", len(path)))
@@ -167,8 +169,8 @@ func (m *metadata) resolve(path string) (string, error) {
 	return found, nil
 }
 
-// snapshotAt describes a snapshot. As in Spark, the current one has the table's current columns, and one that is
-// chosen by its ID or time has the columns that it was written with.
+// snapshotAt describes a snapshot. As in Spark, the current snapshot has the table's current columns. A snapshot
+// that is chosen by ID or time has the columns that it was written with.
 func (m *metadata) snapshotAt(at lake.At) (*lake.Snapshot, error) {
 	id, err := m.choose(at)
 	if err != nil {

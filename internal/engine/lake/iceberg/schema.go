@@ -14,12 +14,12 @@ import (
 const (
 	// maxDepth limits the nesting of types.
 	maxDepth = 100
-	// maxPrecision is the most digits that a decimal has.
+	// maxPrecision is the maximum number of digits in a decimal.
 	maxPrecision = 38
 	timestampTZ  = "TIMESTAMP WITH TIME ZONE"
 )
 
-// duckTypes maps Iceberg's primitive types to DuckDB's, but for those with parameters.
+// duckTypes maps Iceberg's primitive types to DuckDB's. It omits the types that have parameters.
 var duckTypes = map[string]string{
 	"boolean": "BOOLEAN", "int": "INTEGER", "long": "BIGINT", "float": "FLOAT", "double": "DOUBLE", "date": "DATE", "time": "TIME",
 	"timestamp": "TIMESTAMP", "timestamptz": timestampTZ, "timestamp_ns": "TIMESTAMP_NS", "string": "VARCHAR", "uuid": "UUID", "binary": "BLOB",
@@ -27,11 +27,11 @@ var duckTypes = map[string]string{
 
 // primitive is a type without parts.
 type primitive struct {
-	name             string // Iceberg's, without parameters; empty for any other type
+	name             string // Iceberg's name, without parameters; empty for any other type
 	precision, scale int    // of a decimal
 }
 
-// primitiveOf converts one of DuckDB's types.
+// primitiveOf returns the Iceberg primitive type for a DuckDB type.
 func primitiveOf(duck string) primitive {
 	t := primitive{name: "decimal"}
 	if _, err := fmt.Sscanf(duck, "DECIMAL(%d,%d)", &t.precision, &t.scale); err == nil && isBetween(0, t.scale, t.precision) && isBetween(1, t.precision, maxPrecision) {
@@ -54,7 +54,7 @@ func (t primitive) isTimestamp() bool { return strings.HasPrefix(t.name, "timest
 type schema struct {
 	text    json.RawMessage
 	columns []lake.Field
-	fixed   string // a field of the type fixed, which is read as BLOB; empty if there is none
+	fixed   string // a field of Iceberg's type "fixed", which is read as BLOB; empty if none
 
 	of     *metadata
 	stored map[int32][]string // the name mapping; nil if the table has none
@@ -135,7 +135,7 @@ func partsOf(t object) (parts []any) {
 	return parts
 }
 
-// children converts the parts of a nested type. Taken has the IDs of the earlier fields.
+// children converts the parts of a nested type. The map taken holds the field IDs that were already seen.
 func (s *schema) children(t object, parent string, depth int, taken map[int32]bool) (list []lake.Field, err error) {
 	if depth > maxDepth {
 		return nil, damaged(s.of.path, errors.New("its schema is nested too deeply"))
@@ -152,7 +152,7 @@ func (s *schema) children(t object, parent string, depth int, taken map[int32]bo
 		}
 		f := lake.Field{Name: name, Required: given["required"] == true, ID: int32(id), Stored: s.stored[int32(id)]}
 		if taken[f.ID] = true; s.stored != nil && len(f.Stored) == 0 {
-			f.Stored = []string{""} // a column of this name in an imported file is another field
+			f.Stored = []string{""} // match no name: an imported file's column of this name is another field
 		}
 		if nested, isNested := given["type"].(object); isNested {
 			f.Type = strings.ToUpper(fmt.Sprint(nested["type"]))
@@ -186,7 +186,7 @@ func (s *schema) duckType(name, column string) (string, error) {
 	return "", s.of.unsupported(fmt.Sprintf("the type %.40q in the column %q", duck, column), "read it with Spark")
 }
 
-// structOf returns the schema of a table of version 2 with some columns.
+// structOf returns the Iceberg schema, in format version 2, for a table with the given columns.
 func structOf(columns []lake.Field) (object, error) {
 	t, err := typeOf(lake.Field{Type: "STRUCT", Children: columns})
 	root, _ := t.(object)

@@ -24,9 +24,9 @@ import (
 const (
 	// maxFileBytes limits a metadata file, a manifest list and a manifest.
 	maxFileBytes = 256 << 20
-	// maxHintLag limits how many versions are newer than the one in version-hint.text.
+	// maxHintLag is the maximum number of versions by which version-hint.text may lag behind.
 	maxHintLag = 1000
-	// metadataFolder is the name of the folder with all files but the data files.
+	// metadataFolder is the name of the folder that holds all files except the data files.
 	metadataFolder = "metadata"
 	// metadataSuffix ends the name of a metadata file. Old writers append .gz to it.
 	metadataSuffix = ".metadata.json"
@@ -36,7 +36,7 @@ const (
 type table struct {
 	storage lake.Storage
 	load    func(context.Context) (*metadata, error)
-	loaded  atomic.Pointer[metadata] // by the last call of Snapshot
+	loaded  atomic.Pointer[metadata] // the metadata from the last call of Snapshot
 }
 
 // Open returns the table in a folder that has metadata/version-hint.text, or the table that a metadata file
@@ -71,7 +71,7 @@ func (t *table) Files(ctx context.Context, s *lake.Snapshot) iter.Seq2[*lake.Fil
 	return t.Appended(ctx, noSnapshot, s)
 }
 
-// Appended implements lake.Table. After a table without snapshots, all rows are new.
+// Appended implements lake.Table. If after is noSnapshot, the table was empty then, so all rows are new.
 func (t *table) Appended(ctx context.Context, after int64, s *lake.Snapshot) iter.Seq2[*lake.File, error] {
 	return func(yield func(*lake.File, error) bool) {
 		l, err := t.listing(ctx, s)
@@ -105,8 +105,8 @@ func (t *table) listing(ctx context.Context, s *lake.Snapshot) (_ *listing, err 
 	return newListing(t.storage, m, s.Columns), nil
 }
 
-// loadFile reads a metadata file. The table's folder is where that file is found, whatever the file says: with the
-// location /, it could otherwise name any file.
+// loadFile reads a metadata file. The table's folder is derived from the file's path, and the location in the file
+// is not trusted. Otherwise a table with the location / could refer to any file.
 func loadFile(ctx context.Context, storage lake.Storage, path string) (*metadata, error) {
 	if location.Base(location.Dir(path)) != metadataFolder {
 		return nil, processor.Fatal("%s is outside its Iceberg table: name a file in the table's folder %s/", path, metadataFolder)
@@ -185,7 +185,8 @@ func firstExisting(ctx context.Context, storage lake.Storage, folder string, nam
 	return "", nil
 }
 
-// explainMissingHint doesn't guess: the newest metadata file may belong to a commit that failed.
+// explainMissingHint returns the error for a folder without version-hint.text. It doesn't fall back to the newest
+// metadata file, because that file may belong to a failed commit.
 func explainMissingHint(ctx context.Context, storage lake.Storage, folder string) error {
 	for entry, err := range storage.List(ctx, location.Join(folder, metadataFolder), "") {
 		if err != nil {

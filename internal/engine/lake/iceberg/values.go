@@ -15,14 +15,15 @@ import (
 	"unicode/utf8"
 )
 
-// A value has the Go type of its form in Avro: bool, int32, int64, float32, float64, string, []byte, or nil. Its
-// column may have been widened since it was written, so a long can be an int32, and so can a timestamp that was a date.
+// A value has the Go type that Avro decodes it to: bool, int32, int64, float32, float64, string, []byte, or nil.
+// Its column may have been widened since the value was written. So a long can be an int32, and so can a timestamp
+// that used to be a date.
 
 const (
 	secondsPerDay   = 24 * 60 * 60
 	timeLayout      = "15:04:05.999999999"
 	timestampLayout = time.DateOnly + " " + timeLayout
-	// maxBoundBytes limits a bound that is kept. Writers usually cut theirs to 16 characters.
+	// maxBoundBytes is the maximum size of a bound that is kept. Writers usually truncate bounds to 16 characters.
 	maxBoundBytes = 1024
 )
 
@@ -153,11 +154,12 @@ func (t primitive) encode(value any) []byte {
 		}
 		return v
 	}
-	encoded, _ := binary.Append(nil, binary.LittleEndian, value) // the other types have a fixed size
+	encoded, _ := binary.Append(nil, binary.LittleEndian, value) // can't fail: the other types have a fixed size
 	return encoded
 }
 
-// decode returns the value of a bound, or nil if it is of no use. UUIDs have none: writers disagree on their order.
+// decode returns the value of a bound, or nil if the bound is unusable. Bounds of UUIDs are unusable, because
+// writers disagree on their order.
 func (t primitive) decode(b []byte) any {
 	switch {
 	case !isBetween(1, len(b), maxBoundBytes) || t.name == "uuid" || t.name == "binary":
@@ -180,7 +182,8 @@ func (t primitive) decode(b []byte) any {
 	return nil
 }
 
-// bound returns a value as a bound of lake.File, or nil unless DuckDB is sure to read it as the same value.
+// bound converts a value to a bound for lake.File. It returns nil if DuckDB might read the text as a different
+// value.
 func (t primitive) bound(value any) *string {
 	text, ok := t.text(value)
 	hasOddYear := (t.isTimestamp() || t.name == "date") && strings.IndexByte(text, '-') != len("2006")
@@ -190,7 +193,8 @@ func (t primitive) bound(value any) *string {
 	return &text
 }
 
-// transformBounds returns values that enclose a column in a partition, or nil for an unknown side.
+// transformBounds returns the lower and upper bounds of a column's values within a partition. A bound is nil if it
+// is unknown.
 func (t primitive) transformBounds(transform string, value any) (lower, upper any) {
 	if width, isTruncate := strings.CutPrefix(transform, "truncate["); isTruncate {
 		n, err := strconv.ParseInt(strings.TrimSuffix(width, "]"), 10, 32)
@@ -212,7 +216,8 @@ func (t primitive) transformBounds(transform string, value any) (lower, upper an
 		}
 		return nil, nil
 	}
-	// Writers before Iceberg 0.11 put times before 1970 one partition too late, which can be partition 0.
+	// Give no bounds for partitions up to 0. Writers before Iceberg 0.11 put times before 1970 into the following
+	// partition, which can be partition 0.
 	n, _ := value.(int32)
 	start, end := periodStart(transform, int(n)), periodStart(transform, int(n)+1)
 	switch {
@@ -247,7 +252,7 @@ func isNaN(value any) bool {
 	return math.IsNaN(float64(narrow)) || math.IsNaN(wide)
 }
 
-// span encloses the values of a partition field. Other engines skip a manifest by it.
+// span returns the range of a partition field's values. Other engines use it to skip manifests.
 func (t primitive) span(values []any) partitionSpan {
 	s := partitionSpan{HasNull: slices.ContainsFunc(values, isNull), HasNaN: new(slices.ContainsFunc(values, isNaN))}
 	if values = slices.DeleteFunc(slices.DeleteFunc(values, isNull), isNaN); len(values) > 0 {

@@ -29,12 +29,13 @@ func (c classes) join(a, b columnID) { c[c.find(a)] = c.find(b) }
 
 func (c classes) same(a, b columnID) bool { return c.find(a) == c.find(b) }
 
-// share describes an input of an operator that is divided among batches. Its columns are the hash key that decides
-// each row's batch. If it has no columns, a row may be in any batch.
+// share describes an operator input that is divided among batches. It lists the columns of the hash key that
+// assigns each row to a batch. If the list is empty, a row may be in any batch.
 //
-// Rows without a share are complete in every batch. Rows with one share are each in exactly one batch.
-// With several shares, a batch lacks the combinations whose parts are in different batches. That is
-// right only if a later condition equates the keys, since it would remove these combinations anyway.
+// If an operator's rows have no share, every batch sees all rows. With one share, each row is in exactly one
+// batch.
+// With several shares, rows that would combine inputs from different batches are missing. That is correct
+// only if a later condition equates the keys, because the condition would remove those rows anyway.
 type share []columnID
 
 // checker checks one Choice.
@@ -54,10 +55,10 @@ type checker struct {
 // ErrUnread says that a query names a table, but never scans it.
 var ErrUnread = errors.New("its answer doesn't depend on the records")
 
-// ErrVaries is wrapped in the error for a query with a subquery that must run only once.
+// ErrVaries is wrapped in the error returned when a subquery may give different rows each time it runs.
 var ErrVaries = errors.New("could give each batch other rows")
 
-// Check returns why the batches of a choice would not give the query's answer, or nil if they would.
+// Check returns an error if dividing the tables according to choice would change the query's answer.
 func (p *Plan) Check(choice Choice) error { return p.newChecker(choice).check() }
 
 func (p *Plan) newChecker(choice Choice) *checker {
@@ -85,11 +86,11 @@ func (c *checker) check() error {
 	return err
 }
 
-// CheckSplit is Check for one table that is split anywhere.
+// CheckSplit is like Check, for the choice that splits one table at arbitrary rows.
 func (p *Plan) CheckSplit(table int) error { return p.Check(Choice{Tables: map[int][]int{table: nil}}) }
 
-// Needed returns the divided tables that a batch must have rows of to give any answer. If such a table lacks a key
-// value, the other divided tables' rows with that value can be dropped. The choice must be valid.
+// Needed returns the divided tables without whose rows a batch produces no output. If such a table lacks a key
+// value, the rows with that value can be dropped from the other divided tables. The choice must be valid.
 func (p *Plan) Needed(choice Choice) (tables []int) {
 	var visit func(o *operator)
 	visit = func(o *operator) {
@@ -106,7 +107,7 @@ func (p *Plan) Needed(choice Choice) (tables []int) {
 	return tables
 }
 
-// shares returns the divided inputs of an operator's rows.
+// shares returns the shares of an operator's output, which describe how its rows are divided among batches.
 func (c *checker) shares(o *operator) (shares []share, err error) {
 	children := make([][]share, len(o.children))
 	for i, child := range o.children {
@@ -135,14 +136,14 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 	return shares, nil
 }
 
-// isLateralOverDivided reports whether an operator is a lateral inner join, whose subquery alone reads a
-// table that is split without a key. Each row of that table then finds all of its matches in its own batch.
+// isLateralOverDivided reports whether o is a lateral inner join in which only the subquery reads a divided table,
+// and that table is split without a key. Each row of the table then finds all of its matches in its own batch.
 func (c *checker) isLateralOverDivided(o *operator, children [][]share) bool {
 	lateral := o.name == "DELIM_JOIN" && text(o.node, "join_type") == "INNER"
 	return lateral && len(c.choice.Types) == 0 && len(children[0]) == 0
 }
 
-// groupers name the operators that have groups, for messages.
+// groupers has the names that error messages use for the operators that group rows.
 var groupers = map[string]string{
 	aggregate: "an aggregate", window: "a window function", distinct: "DISTINCT", order: "ORDER BY", limit: "LIMIT",
 	"SAMPLE": "a sample", "UNION": "UNION", "INTERSECT": "INTERSECT", "EXCEPT": "EXCEPT",
@@ -162,7 +163,7 @@ func (c *checker) divided(table int) []share {
 	return []share{s}
 }
 
-// merge applies equalities that hold in all rows, and joins the shares whose keys are then equal.
+// merge records equalities that hold in all rows, and then merges the shares whose keys are known to be equal.
 func (c *checker) merge(shares []share, equalities []equality) (merged []share) {
 	for _, e := range equalities {
 		for _, equal := range c.equal {
@@ -179,7 +180,7 @@ func (c *checker) merge(shares []share, equalities []equality) (merged []share) 
 	return merged
 }
 
-// each reports whether a share has a key, and all of its columns satisfy a condition.
+// each reports whether s has a key and holds(i) is true for every column i of that key.
 func (c *checker) each(s share, holds func(i int) bool) bool {
 	for i := range s {
 		if !holds(i) {
@@ -208,19 +209,21 @@ func (c *checker) meets(left, right share, equalities []equality) bool {
 	})
 }
 
-// keepLeft checks a join in which each left row needs all of its matches. If the right side is divided, the left side
-// must be divided by the same key. Otherwise each batch would repeat the left rows in its answer.
+// keepLeft checks a join in which each left row needs all of its matches. If the right side is divided, the left
+// side must be divided by the same key. Otherwise every batch would output the same left rows.
 func (c *checker) keepLeft(o *operator, left, right []share) ([]share, error) {
 	if len(right) == 0 {
 		return left, nil
 	}
 	equalities := c.equalities(o)
-	if o.mark >= 0 && c.columns[o.mark].read { // as in NOT IN, a NULL in any batch would change the mark
+	// The mark's value is used, as in NOT IN, so a NULL key in any batch could change it.
+	if o.mark >= 0 && c.columns[o.mark].read {
 		equalities = slices.DeleteFunc(slices.Clone(equalities), func(e equality) bool { return !e.nullSafe })
 	}
 	if o.children[0].name == "DELIM_GET" {
-		// The left side has the outer values of a correlated subquery. Here, a batch computes wrong rows for the
-		// values of other batches. The subquery's own join must meet on this key, and so drops these rows.
+		// The left side supplies the outer values of a correlated subquery. A batch computes wrong rows here for
+		// values that belong to other batches. That is harmless: the subquery's own join must match on the same
+		// key, so it drops those rows.
 		var key share
 		for i := range right[0] {
 			if at := slices.IndexFunc(equalities, func(e equality) bool { return c.equal[i].same(e.right, right[0][i]) }); at >= 0 {
@@ -237,8 +240,8 @@ func (c *checker) keepLeft(o *operator, left, right []share) ([]share, error) {
 	return left, nil
 }
 
-// keepAll checks a full join or a union. Their children must all be complete, or all be divided. A full
-// join makes keys NULL, so the rows have no key afterwards.
+// keepAll checks a full join or a union. Either all of its children must be divided, or none. The output has no
+// hash key, because a full join can set keys to NULL.
 func (c *checker) keepAll(o *operator, children [][]share) ([]share, error) {
 	all := slices.Concat(children...)
 	if len(all) == 0 {

@@ -9,8 +9,8 @@ import (
 
 // Choice is a way to divide a query's tables among batches.
 type Choice struct {
-	// Tables maps each divided table to the indexes of its hash key's columns. A table without a key is split
-	// anywhere, and is then the only divided table. Every batch reads the other tables whole.
+	// Tables maps each divided table to the indexes of its hash key's columns. A table without a key is split at
+	// arbitrary rows, and must be the only divided table. Every batch reads the remaining tables in full.
 	Tables map[int][]int
 	// Types names a column for each part of the key. All tables hash that part in this column's type, because DuckDB's
 	// hash depends on the type.
@@ -22,9 +22,9 @@ type Column struct{ Table, Index int }
 
 func (p *Plan) typeOf(c Column) object { return p.columns[p.tables[c.Table][c.Index]].typ }
 
-// Choices returns the valid ways to divide a query: first the splits of one table, and then the hash keys, longer ones
-// first. Bytes has the size of each table. For each key, there are choices that divide more or fewer of the largest
-// tables that have it.
+// Choices returns the valid ways to divide a query: first those that split a single table, and then those that use
+// a hash key, longer keys first. The bytes argument gives the size of each table. One key can yield several
+// choices, which differ in which of the tables with that key are divided.
 func (p *Plan) Choices(bytes []int64) (choices []Choice) {
 	var tables []int
 	related := newClasses(len(p.columns))
@@ -64,7 +64,7 @@ func (p *Plan) Choices(bytes []int64) (choices []Choice) {
 	return choices
 }
 
-// maxWhole is how many of the largest tables a choice may leave whole, although they have its key.
+// maxWhole is how many of the largest tables a choice may leave undivided even though they have the hash key.
 const maxWhole = 2
 
 func (o *operator) each(visit func(*operator)) {
@@ -74,8 +74,8 @@ func (o *operator) each(visit func(*operator)) {
 	}
 }
 
-// candidates returns possible hash keys: the columns of each join of two tables and of each group,
-// and then each of these columns alone. A longer key has more values, and so spreads rows more evenly.
+// candidates returns possible hash keys: the columns on which two tables are joined, the columns of each group,
+// and then each of these columns alone. A longer key has more values, so it spreads rows more evenly.
 func (p *Plan) candidates(related classes, tables []int) (keys [][]columnID) {
 	owner, stored := map[columnID]int{}, map[columnID]bool{}
 	for _, table := range tables {
@@ -118,7 +118,7 @@ func (p *Plan) candidates(related classes, tables []int) (keys [][]columnID) {
 	return keys
 }
 
-// origin follows casts and copies back, and returns the column from which they start.
+// origin follows casts and copies backwards, and returns the original column.
 func (p *Plan) origin(id columnID) columnID {
 	for p.columns[id].from >= 0 {
 		id = p.columns[id].from
@@ -126,7 +126,7 @@ func (p *Plan) origin(id columnID) columnID {
 	return id
 }
 
-// hashOn adds a table to a choice, if it has a column that is related to each column of a key.
+// hashOn adds a table to c if the table has a related column for every column of key, and reports whether it did.
 func (p *Plan) hashOn(c *Choice, table int, key []columnID, related classes) bool {
 	var indexes []int
 	types := slices.Clone(c.Types)

@@ -13,7 +13,7 @@ func (p *Plan) fresh(types ...object) (ids []columnID) {
 	return ids
 }
 
-// nullable returns copies of columns that are NULL in some rows.
+// nullable returns copies of the given columns. The copies may be NULL in additional rows, as after an outer join.
 func (p *Plan) nullable(of ...columnID) (ids []columnID) {
 	for _, id := range of {
 		ids, p.columns = append(ids, columnID(len(p.columns))), append(p.columns, column{typ: p.columns[id].typ, from: id})
@@ -85,7 +85,7 @@ func (p *Plan) keys(o *operator, expressions []object, in []columnID) []columnID
 	return ids
 }
 
-// reads notes the columns and the volatile functions in the expressions of v.
+// reads records the columns and the volatile functions that the expressions in v use.
 func (p *Plan) reads(o *operator, v any, in []columnID) {
 	switch v := v.(type) {
 	case []any:
@@ -100,7 +100,7 @@ func (p *Plan) reads(o *operator, v any, in []columnID) {
 			o.volatile = max(o.volatile, name) // max makes the choice independent of the map's order
 		}
 		for key, e := range v {
-			if key == "function_data" { // a lambda's references mean its own arguments
+			if key == "function_data" { // references inside a lambda point to its own arguments
 				p.reads(o, e, nil)
 			} else {
 				p.reads(o, e, in)
@@ -121,7 +121,7 @@ func rank(typ object) int { return keyRanks[typ["id"]] }
 
 func sameType(a, b object) bool { return reflect.DeepEqual(a, b) }
 
-// oneFamily reports whether keys of two types can be hashed in one of them.
+// oneFamily reports whether keys of types a and b can both be hashed in one of the two types.
 func oneFamily(a, b object) bool {
 	return sameType(a, b) || rank(a) > 0 && rank(a)/100 == rank(b)/100
 }
@@ -131,7 +131,7 @@ func isExact(typ object) bool { return rank(typ) > 0 && rank(typ) <= keyRanks["D
 
 func scale(typ object) int { return number(field(typ, "type_info")["scale"]) }
 
-// keepsKey reports whether a column is a cast that doesn't change its operand's value in the type of a key.
+// keepsKey reports whether c is a cast whose result equals its operand when both are converted to the key's type.
 func (p *Plan) keepsKey(c *column, key object) bool {
 	if !c.cast {
 		return false
@@ -160,7 +160,7 @@ func text(n object, key string) string {
 	return s
 }
 
-// number returns an integer of the plan; 0 if it is absent.
+// number converts a JSON value of the plan to an integer. It returns 0 if the value is absent.
 func number(v any) int {
 	digits, _ := v.(json.Number)
 	n, _ := digits.Int64() // the largest integer if it is out of range

@@ -2,14 +2,14 @@ package bound
 
 import "slices"
 
-// Conditions returns the conditions that read only one table's row, and may be applied as soon as that table is
-// scanned. Equal conditions have the same text in all plans.
+// Conditions returns the conditions that depend only on the given table's columns and may be applied as soon as
+// the table is scanned. Equal conditions have the same text in all plans.
 func (p *Plan) Conditions(table int) (found []string) {
 	if table < 0 {
 		return nil
 	}
 	m := p.meaningsOver(table)
-	// passes reports whether an operator has the table's rows, and treats each of them separately.
+	// passes reports whether the table's rows reach an operator, and the operator treats each row separately.
 	var passes func(o *operator) bool
 	passes = func(o *operator) bool {
 		from := slices.IndexFunc(o.children, passes)
@@ -28,7 +28,7 @@ func (p *Plan) Conditions(table int) (found []string) {
 	return found
 }
 
-// conjuncts returns the conditions of a filter; none for another operator.
+// conjuncts returns the conditions of a filter, or nil if o is not a filter.
 func conjuncts(o *operator) []object {
 	if o.name != "FILTER" {
 		return nil
@@ -46,7 +46,7 @@ func referencesIn(v any, in []columnID) (ids []columnID) {
 	case object:
 		ids = columnsIn([]object{v}, in)
 		for key, e := range v {
-			if key != "function_data" { // a lambda's references mean its own arguments
+			if key != "function_data" { // references inside a lambda point to its own arguments
 				ids = append(ids, referencesIn(e, in)...)
 			}
 		}

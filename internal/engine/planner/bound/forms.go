@@ -9,8 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Forms returns the form of each column of the answer. A column that passes on a table's values has the form of that
-// table's column. Other columns get nil. Tables has the columns of each stand-in.
+// Forms returns the form of each column of the answer. A column that copies a table's column has that column's
+// form, and other columns get nil. The tables argument lists the columns of each stand-in table.
 func (p *Plan) Forms(tables [][]*workpb.Column) []*workpb.Form {
 	known := make(forms, len(p.columns))
 	for id, c := range p.columns { // a column's ID is higher than those of its inputs
@@ -53,10 +53,10 @@ func common(a, b *workpb.Form) *workpb.Form {
 	return format.CommonForm(a, b)
 }
 
-// pickers are the aggregates that return a value of their first argument.
+// pickers are the aggregates that return one of the values of their first argument.
 var pickers = []string{"first", "last", "any_value", "arbitrary", "arg_min", "arg_max", "min_by", "max_by"}
 
-// of returns the form of an expression over the columns in.
+// of returns the form of the expression e, whose column references are indexes into `in`.
 func (known forms) of(e object, in []columnID) *workpb.Form {
 	arguments := objects(e, "children")
 	switch class, name := text(e, "expression_class"), text(e, "name"); {
@@ -102,8 +102,8 @@ func membersOf(e object) (names []string) {
 	return names
 }
 
-// asArray returns the form of an expression that casts or unnests a value. Usually that is the argument own. If the
-// value is a numpy array and the result is a list, the result is a numpy array too.
+// asArray returns the form of an expression e that casts or unnests a value. Usually it returns `own` unchanged.
+// But if the value is a numpy array and the result is a list, the result is a numpy array too.
 func asArray(value, own *workpb.Form, e object) *workpb.Form {
 	switch id := text(field(e, "return_type"), "id"); {
 	case value == onlyNulls:

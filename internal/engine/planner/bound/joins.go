@@ -6,12 +6,12 @@ import (
 	"strings"
 )
 
-// Some operators give the same rows in any order: inner joins, filters, and joins that decide each left row on its
-// own. So the meaning of their rows is a sorted list of terms, with one term for each input, each condition, and each
-// such join.
+// Some operators can be reordered without changing the result: inner joins, filters, and joins that handle each
+// left row independently. The meaning of their rows is therefore a sorted list of terms: one for each input, each
+// condition, and each join of the last kind.
 
-// SameJoined is like Same, but ignores the order of joins and filters. Tables maps each table's number in the other
-// plan to its number in this plan. It can't tell two equal lists of constants apart.
+// SameJoined is like Same, but ignores the order of joins and filters. The tables argument maps each table's
+// number in the other plan to its number in this plan. SameJoined can't distinguish two equal lists of constants.
 func (p *Plan) SameJoined(other *Plan, tables []int) bool {
 	own, others := p.joinedMeanings(func(i int) int { return i }), other.joinedMeanings(func(i int) int { return tables[i] })
 	return own.ofRows(p.root) == others.ofRows(other.root) && slices.Equal(own.ofColumns(p.root.out), others.ofColumns(other.root.out))
@@ -21,7 +21,8 @@ func (p *Plan) SameJoined(other *Plan, tables []int) bool {
 func (p *Plan) joinedMeanings(number func(table int) int) *meanings {
 	m := p.meanings()
 	m.anyOrder = true
-	var visit func(o *operator, outer []meaning) // outer are the values that a correlated subquery reads
+	// outer holds the outer query's values that a correlated subquery reads.
+	var visit func(o *operator, outer []meaning)
 	visit = func(o *operator, outer []meaning) {
 		switch {
 		case o.table >= 0:
@@ -67,7 +68,7 @@ func (m *meanings) terms(o *operator) (terms []meaning) {
 	return append(terms, m.ofConditions(o)...)
 }
 
-// ofMaker returns the part of an operator's meaning on which the columns that it makes depend.
+// ofMaker returns the part of an operator's meaning that affects the columns which the operator creates.
 func (m *meanings) ofMaker(o *operator) meaning {
 	if !m.anyOrder || !o.commutes() {
 		return m.ofRows(o)
@@ -103,7 +104,8 @@ func isTrue(e object) bool {
 	return text(e, "expression_class") == "BOUND_CONSTANT" && field(e, "value")["value"] == true
 }
 
-// compared returns the meaning of a comparison, whichever side is written first; none if it is always true.
+// compared returns the meaning of a comparison, regardless of which side is written first. It returns nil if the
+// comparison is always true.
 func compared(kind string, left, right meaning) []meaning {
 	switch {
 	case kind == "COMPARE_NOT_DISTINCT_FROM" && left == right:
@@ -117,7 +119,7 @@ func compared(kind string, left, right meaning) []meaning {
 }
 
 // implied returns the equalities between columns that must hold if a condition is true. For an OR, these are the
-// equalities that all of its parts have.
+// equalities that every branch implies.
 func (m *meanings) implied(e object, in []columnID) (found []object) {
 	id := func(e object) meaning {
 		return digest(compared(text(e, "type"), m.ofValue(e["left"], in), m.ofValue(e["right"], in)))
@@ -146,11 +148,13 @@ func (m *meanings) implied(e object, in []columnID) (found []object) {
 func (p *Plan) readImplied(o *operator, condition object, in []columnID) {
 	m := p.meanings()
 	for _, id := range in {
-		m.columns[id] = meaning(strconv.Itoa(int(id))) // two columns of random() differ
+		// Identify each column by its ID, because two columns that both compute random() are not equal.
+		m.columns[id] = meaning(strconv.Itoa(int(id)))
 	}
 	for _, e := range m.implied(condition, in) {
 		left, right := field(e, "left"), field(e, "right")
-		if o.combines != innerJoin { // only an equality between its two sides counts, with the left one first
+		// Only an equality between the two sides of the join counts. Put its left operand first.
+		if o.combines != innerJoin {
 			isOf := func(e object, side int) bool { return containsAll(o.children[side].out, referencesIn(e, in)) }
 			if isOf(left, 1) {
 				left, right = right, left

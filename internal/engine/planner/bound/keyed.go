@@ -7,15 +7,16 @@ import "slices"
 type Keyed struct {
 	// Groupings counts the aggregations, grouping sets, window functions and DISTINCTs over the table's rows.
 	Groupings int
-	// Ranks means that a row of the answer may depend on more than the rows of one GROUP BY group.
+	// Ranks means that an output row may depend on records outside a single GROUP BY group, as with a window
+	// function.
 	Ranks bool
-	// Columns are the indexes of the key in the answer.
+	// Columns are the indexes of the answer's columns that hold the key.
 	Columns []int
 }
 
-// KeyedBy returns an error if a plan combines rows of a table that have different keys. The argument key is the plan
-// of a query over that table alone, and each of its columns is one way to write the key. The order of the answer is
-// ignored.
+// KeyedBy returns an error if the plan combines rows of a table that have different keys. The key argument is the
+// plan of a query that reads only that table and selects equivalent spellings of the key. The order of the answer
+// is ignored.
 func (p *Plan) KeyedBy(table int, key *Plan) (k Keyed, err error) {
 	own, wanted := p.meaningsOver(table), key.meaningsOver(0).ofColumns(key.root.out)
 	isKey := func(id columnID) bool { return slices.Contains(wanted, own.ofColumn(id)) }
@@ -46,8 +47,8 @@ func (p *Plan) Rescans(table int) bool {
 	})
 }
 
-// Normalizers returns the functions through which a SELECT DISTINCT compares its columns, by the column's index and
-// outermost first. They apply collations, for example.
+// Normalizers returns the functions that SELECT DISTINCT applies to each column before comparing it, such as
+// collations. The map is keyed by column index, and lists the outermost function first.
 func (p *Plan) Normalizers() map[int][]string {
 	all := map[int][]string{}
 	for _, e := range objects(p.root.node, "distinct_targets") {

@@ -14,7 +14,8 @@ import (
 // meanings imply equal values.
 type meaning string
 
-// digest returns the meaning of a list. Each part has its length before it, so different lists have different texts.
+// digest returns the meaning of a list. Each part is prefixed with its length, so different lists are encoded
+// differently.
 func digest(parts ...any) meaning {
 	text := make([]byte, 0, 512)
 	for _, part := range parts {
@@ -33,7 +34,7 @@ func digest(parts ...any) meaning {
 	return meaning(hex.EncodeToString(sum[:]))
 }
 
-// meanings computes the meanings in one plan, each once.
+// meanings computes and caches the meanings in one plan.
 type meanings struct {
 	plan    *Plan
 	columns map[columnID]meaning
@@ -46,7 +47,8 @@ func (p *Plan) meanings() *meanings {
 	return &meanings{plan: p, columns: map[columnID]meaning{}, rows: map[*operator]meaning{}}
 }
 
-// meaningsOver returns meanings in which a table's columns are the same wherever the query reads the table.
+// meaningsOver returns a meanings in which each column of the given table has the same meaning wherever the query
+// reads that table.
 func (p *Plan) meaningsOver(table int) *meanings {
 	m := p.meanings()
 	for i, id := range p.tables[table] {
@@ -116,7 +118,7 @@ func (m *meanings) ofValue(v any, in []columnID) meaning {
 		for _, key := range slices.Sorted(maps.Keys(v)) {
 			switch {
 			case v["expression_class"] != nil && slices.Contains(incidental, key):
-			case key == "function_data": // a lambda's references mean its own arguments
+			case key == "function_data": // references inside a lambda point to its own arguments
 				parts = append(parts, key, m.ofValue(v[key], nil))
 			default:
 				parts = append(parts, key, m.ofValue(v[key], in))
@@ -128,16 +130,16 @@ func (m *meanings) ofValue(v any, in []columnID) meaning {
 	return digest(parts...)
 }
 
-// incidental are the fields of an expression that don't affect its value.
+// incidental lists the fields of an expression that don't affect its value.
 var incidental = []string{"alias", "query_location", "binding"}
 
-// deciding are the fields of an operator that affect its rows.
+// deciding lists the fields of an operator that affect its rows.
 var deciding = []string{
 	"expressions", "join_type", "condition", "predicate", "setop_all", "union_all", "distinct_type", "distinct_targets",
 	"order_by", "orders", "limit_val", "offset_val", "sample_options", outerValues,
 }
 
-// ofRows returns the meaning of an operator's rows, whatever columns they have.
+// ofRows returns the meaning of an operator's rows, regardless of which columns it outputs.
 func (m *meanings) ofRows(o *operator) meaning {
 	if o.name == projection || o.name == window {
 		return m.ofRows(o.children[0])
@@ -173,11 +175,11 @@ func (m *meanings) ofRows(o *operator) meaning {
 	return m.rows[o]
 }
 
-// normalizers are the functions through which GROUP BY compares some types. GROUP BY ALL finds the same groups
-// without them.
+// normalizers are the functions that GROUP BY applies to keys of some types before comparing them. GROUP BY ALL
+// finds the same groups without them.
 var normalizers = []string{"normalized_interval", "timetz_byte_comparable"}
 
-// ofKeys returns the sorted meanings of the keys of a group, each once.
+// ofKeys returns the meanings of a group's keys, sorted and without duplicates.
 func (m *meanings) ofKeys(keys []columnID) []meaning {
 	list := m.ofColumns(keys)
 	for i, id := range keys {

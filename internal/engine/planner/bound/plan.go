@@ -1,6 +1,6 @@
-// Package bound reads the bound plan that DuckDB writes before it optimizes, and so says what a query
-// means. It decides how the query's tables may be divided among batches, what its keys and aggregates
-// are, and whether two queries compute the same. Package derive writes the SQL.
+// Package bound analyzes DuckDB's bound plan, before optimization, to learn what a query means. It decides how the
+// query's tables may be divided among batches, what the query's keys and aggregates are, and whether two queries
+// compute the same result. Package derive writes the SQL.
 package bound
 
 import (
@@ -20,9 +20,9 @@ type Plan struct {
 	document object
 	root     *operator
 	columns  []column           // by ID
-	tables   [][]columnID       // the columns of each stand-in; nil if the plan lacks it
+	tables   [][]columnID       // the columns of each stand-in table; nil for a table that isn't scanned
 	with     map[int]*withQuery // by DuckDB's index
-	leaves   int                // how many operators without a child were read
+	leaves   int                // the number of leaf operators read so far
 	err      error              // the first part of the plan that is not understood
 }
 
@@ -32,21 +32,21 @@ type withQuery struct {
 	read bool // an operator already reads this query
 }
 
-// columnID identifies a value of each row. A column keeps its ID through all operators that leave its
-// values unchanged.
+// columnID identifies a column of the plan. A column keeps its ID through all operators that leave its values
+// unchanged.
 type columnID int
 
 // column describes a columnID.
 type column struct {
 	typ object
-	// from is the column of which this one is a cast, or a copy with additional NULLs; -1 for none.
+	// from is the source column if this column is a cast, or a copy with additional NULLs. Otherwise it is -1.
 	from          columnID
 	cast, tryCast bool
 	// read means that an expression or the answer uses the value. tested means that a filter keeps only the rows in
 	// which the column is true.
 	read, tested bool
-	// by is the operator that makes the column. expression computes the column from the columns `in`; it is nil for a
-	// scan or a copy.
+	// by is the operator that creates the column. expression computes the column from the columns listed in `in`.
+	// It is nil for a scan or a copy.
 	by         *operator
 	expression object
 	in         []columnID
@@ -62,13 +62,13 @@ type equality struct {
 type combination int
 
 const (
-	// innerJoin combines each row of a child with each row of the other children. A projection or a
-	// filter is such a join of one child.
+	// innerJoin combines each row of a child with each row of the other children. A projection or a filter counts
+	// as an inner join with a single child.
 	innerJoin combination = iota
-	// leftJoin decides each left row by all of its matches on the right: a left, semi, anti or mark
-	// join, or a correlated subquery.
+	// leftJoin needs all right-side matches of a left row to produce that row's output. It covers left, semi, anti
+	// and mark joins, and correlated subqueries.
 	leftJoin
-	// fullJoin keeps the rows of both sides that have no match.
+	// fullJoin also keeps the unmatched rows of both sides.
 	fullJoin
 	// union appends the rows of its children.
 	union
@@ -76,20 +76,20 @@ const (
 
 // operator is a node of a Plan.
 type operator struct {
-	name     string // DuckDB's, without LOGICAL_
+	name     string // DuckDB's name, without the prefix LOGICAL_
 	node     object
 	combines combination
 	children []*operator
 	in, out  []columnID
-	first    columnID // the first of the columns that it makes
-	leaf     int      // its number among the operators without a child
+	first    columnID // the first column that this operator creates
+	leaf     int      // its number among the leaf operators
 	table    int      // the table that it scans; -1 for none
 	equal    []equality
-	// groups are sets of columns. Rows that agree in a set must be in one batch.
+	// groups are sets of columns. Rows that are equal in all columns of a set must be in the same batch.
 	groups [][]columnID
-	keys   []columnID // of an aggregate
-	mark   columnID   // of a mark join; -1 otherwise
-	// correlated means that it computes a subquery for each of the outer query's values.
+	keys   []columnID // the grouping keys, if this is an aggregate
+	mark   columnID   // the mark column of a mark join; -1 otherwise
+	// correlated means that the operator is part of a subquery that is computed for each value of the outer query.
 	correlated bool
 	volatile   string // a volatile function that it calls
 }
@@ -97,14 +97,14 @@ type operator struct {
 // firstTable identifies stand-ins in a plan: the stand-in for table n claims to have firstTable + n rows.
 const firstTable = 1 << 50
 
-// StandIn returns a table function that takes the place of a numbered table in the query that is
-// bound. Values has one expression of each column's type.
+// StandIn returns a table function call that replaces the table with the given number while the query is bound.
+// The values argument has one expression for each column, of that column's type.
 func StandIn(table int, values []string) string {
 	return fmt.Sprintf("repeat_row(%s, num_rows := %d)", strings.Join(values, ", "), firstTable+table)
 }
 
-// Read reads the result of json_serialize_plan for a query whose tables are stand-ins. The argument tables is their
-// number. If Read understands only a part of the plan, it returns the plan and an error.
+// Read parses the result of json_serialize_plan for a query whose tables are stand-ins. The tables argument is the
+// number of stand-ins. If Read understands only part of the plan, it returns both the plan and an error.
 func Read(document string, tables int) (*Plan, error) {
 	root, err := decode(document)
 	if err != nil {
@@ -131,10 +131,11 @@ func decode(document string) (object, error) {
 	return plans[0], nil
 }
 
-// QuoteInfinity turns DuckDB's JSON into valid JSON, by quoting Infinity and NaN. A constant such as 1e400 gives
-// these.
+// QuoteInfinity turns DuckDB's JSON into valid JSON by quoting Infinity and NaN. DuckDB writes such values for
+// constants like 1e400.
 func QuoteInfinity(document string) string {
-	if !strings.Contains(document, "Infinity") && !strings.Contains(document, "NaN") { // far quicker than a Replacer
+	// This check is much faster than running the Replacer.
+	if !strings.Contains(document, "Infinity") && !strings.Contains(document, "NaN") {
 		return document
 	}
 	return quoteInfinity(document)
@@ -152,7 +153,8 @@ const (
 	limit      = "LIMIT"
 )
 
-// Reads reports whether a plan scans a table. It doesn't if the table is only in an unused WITH query, for example.
+// Reads reports whether the plan scans a table. For example, it returns false if the table appears only in an
+// unused WITH query.
 func (p *Plan) Reads(table int) bool { return p.tables[table] != nil }
 
 // operator reads an operator and its children.
@@ -177,7 +179,8 @@ func (p *Plan) operator(n object) *operator {
 		p.columns[id].by = o
 	}
 	o.correlated = o.name == "DELIM_GET" || slices.ContainsFunc(o.children, func(c *operator) bool {
-		return c.correlated && (o.name != "DELIM_JOIN" || c == o.children[0]) // such a join ends the subquery on its right
+		// A DELIM_JOIN ends the correlation of the subquery on its right side.
+		return c.correlated && (o.name != "DELIM_JOIN" || c == o.children[0])
 	})
 	return o
 }
@@ -223,7 +226,7 @@ func (p *Plan) describe(o *operator, n object, in []columnID) {
 	case "RECURSIVE_CTE":
 		p.use(in...)
 		o.groups, o.out = [][]columnID{nil}, p.fresh(make([]object, number(n["column_count"]))...)
-	case "PIVOT": // it spreads the lists of each row over columns
+	case "PIVOT": // spreads each row's lists over columns
 		p.use(in...)
 		o.out = p.fresh(objects(field(n, "bound_pivot"), "types")...)
 	case "CROSS_PRODUCT":
@@ -236,7 +239,8 @@ func (p *Plan) describe(o *operator, n object, in []columnID) {
 	}
 }
 
-// readWith reads a use of a WITH query. The first use has the query's own columns, and later ones have copies.
+// readWith handles a reference to a WITH query. The first reference gets the query's own columns, and later
+// references get copies.
 func (p *Plan) readWith(o *operator, n object) {
 	with, types := p.with[number(n["cte_index"])], objects(n, "chunk_types")
 	switch {
@@ -262,9 +266,11 @@ func (p *Plan) fail(reason string) {
 // rowID is the index of the column that DuckDB scans if a query needs only the number of a table's rows.
 const rowID = math.MaxInt
 
-// scan reads a table or a table function. A lateral one has a child, and passes some of its columns on.
+// scan handles the scan of a table or a table function. A lateral table function has a child operator, and passes
+// on some of the child's columns.
 func (p *Plan) scan(o *operator, n object, in []columnID) {
-	for _, child := range o.children { // DuckDB doesn't number the columns in it
+	// Treat all of the child's columns as used, because DuckDB doesn't number them.
+	for _, child := range o.children {
 		child.each(func(below *operator) {
 			if p.use(below.out...); below.table >= 0 {
 				p.fail("an argument of a table function reads a table")
@@ -320,7 +326,7 @@ func (p *Plan) compare(o *operator, kind string, l, r columnID) {
 	}
 }
 
-// aggregate reads a GROUP BY. A key that some grouping set lacks is NULL in the rows of that set.
+// aggregate handles a GROUP BY. If a grouping set lacks a key, that key is NULL in the set's rows.
 func (p *Plan) aggregate(o *operator, n object, in []columnID) {
 	keys := p.keys(o, objects(n, "groups"), in)
 	o.keys = keys
@@ -350,15 +356,16 @@ func (p *Plan) aggregate(o *operator, n object, in []columnID) {
 	}
 }
 
-// outerValues is the field of a join that lists the columns which a correlated subquery reads. If numbersRows is true
-// for the join, its conditions don't name these columns.
+// outerValues is the JSON field of a join that lists the outer columns read by a correlated subquery. If
+// numbersRows is true for the join, the join's conditions don't mention these columns.
 const outerValues = "duplicate_eliminated_columns"
 
 // join reads a join. DuckDB has turned right joins into left ones.
 func (p *Plan) join(o *operator, n object, in []columnID) {
 	left, right := o.children[0].out, o.children[1].out
 	for _, e := range objects(n, "conditions") {
-		// Each side is computed once for each row of its child, so a volatile function in it is the child's.
+		// Each side of the comparison is evaluated once per row of the corresponding child, so a volatile function
+		// in it is attributed to that child.
 		p.compare(o, text(e, "comparison"), p.value(o.children[0], field(e, "left"), left), p.value(o.children[1], field(e, "right"), right))
 	}
 	p.reads(o, []any{n["condition"], n["predicate"], n[outerValues]}, in)
@@ -386,8 +393,8 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 	}
 }
 
-// numbersRows reports whether a join tells its left rows apart by a window that numbers them. DuckDB adds
-// that window if a subquery reads a list of the outer query, and any numbers will do.
+// numbersRows reports whether a join identifies its left rows with a window function that numbers them. DuckDB
+// adds that window if a subquery reads a list value from the outer query. Any numbering gives the same result.
 func numbersRows(join *operator) bool {
 	left, conditions := join.children[0], objects(join.node, "conditions")
 	return join.name == "DELIM_JOIN" && left.name == window && len(conditions) == 1 &&

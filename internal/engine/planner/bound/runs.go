@@ -5,10 +5,10 @@ import (
 	"strings"
 )
 
-// This file answers what may change between the runs of an incremental job.
+// This file determines which parts of a query's answer may change between the runs of an incremental job.
 
-// TypedUses returns the uses of columns whose outcome may depend on the type of a number, and not only on its value.
-// For example, 7 // 2 differs from 7.0 // 2.
+// TypedUses returns the column uses in which the result may depend on a number's type as well as its value. For
+// example, 7 // 2 differs from 7.0 // 2.
 func (p *Plan) TypedUses() *Uses {
 	typed := p.newUses(nil)
 	p.newUses(func(e object, in []columnID) {
@@ -19,7 +19,7 @@ func (p *Plan) TypedUses() *Uses {
 	return typed
 }
 
-// valueFunctions give equal numbers the same result in any type, apart from the rounding of floats.
+// valueFunctions return the same result for equal numbers of different types, apart from floating-point rounding.
 var valueFunctions = strings.Fields(`+ - * / abs least greatest struct_pack
 	count count_if countif sum fsum avg var_pop product min max arg_min arg_max any_value bool_and bool_or`)
 
@@ -28,7 +28,7 @@ func ignoresNumberType(e object) bool {
 	case "BOUND_REF", "BOUND_CONSTANT", "BOUND_COMPARISON", "BOUND_BETWEEN", "BOUND_CONJUNCTION", "BOUND_CASE":
 		return true
 	case "BOUND_OPERATOR":
-		return text(e, "type") != "OPERATOR_TRY" // it hides an overflow
+		return text(e, "type") != "OPERATOR_TRY" // TRY hides an overflow, which depends on the type
 	case "BOUND_CAST":
 		return field(e, "return_type")["id"] == "DOUBLE"
 	}
@@ -44,9 +44,9 @@ func (p *Plan) UsesTimeZone() (uses bool) {
 	return uses
 }
 
-// Lasting reports which columns of the answer are lasting. Once a combination of values of lasting columns is in the
-// answer, it stays there in all later runs. The argument given says which of the table's columns are lasting. Lasting
-// returns nil if any row may vanish.
+// Lasting reports which columns of the answer are lasting. Columns are lasting if a combination of their values
+// that appears in one run's answer also appears in all later runs. The `given` argument marks the table's own
+// lasting columns. Lasting returns nil if any row may vanish.
 func (p *Plan) Lasting(table int, given []bool, isClock func(function string, arguments int) bool) (columns []bool) {
 	l := &lasting{plan: p, table: table, isClock: isClock, known: map[columnID]bool{}}
 	for i, id := range p.tables[table] {
@@ -68,7 +68,8 @@ type lasting struct {
 	known   map[columnID]bool
 }
 
-// rows reports whether only lasting columns decide which of the table's rows reach an operator's result.
+// rows reports whether the set of the table's rows that reach an operator's output depends only on lasting
+// columns.
 func (l *lasting) rows(o *operator) bool {
 	if len(o.children) == 0 {
 		return o.table == l.table
@@ -121,7 +122,7 @@ func (l *lasting) value(v any, in []columnID) bool {
 				return false
 			}
 		}
-		return l.value(v["function_data"], nil) // a lambda's references mean its own arguments
+		return l.value(v["function_data"], nil) // references inside a lambda point to its own arguments
 	}
 	return true
 }

@@ -65,7 +65,9 @@ func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*wo
 		}
 		selection.Rows.Operands = append(selection.Rows.Operands, all)
 	}
-	if len(selection.Rows.Operands) == 0 { // without a condition, a scan that this plan hides fails, instead of finding no rows
+	// No scan of the table was found. Drop the condition: if the plan hides a scan, that scan should fail rather
+	// than silently find no rows.
+	if len(selection.Rows.Operands) == 0 {
 		selection.Rows = nil
 	}
 	slices.Sort(selection.Columns)
@@ -77,21 +79,22 @@ func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*wo
 type filtered struct {
 	column *workpb.Column
 	typ    object
-	tests  int // the number of comparisons that the filter has given so far
+	tests  int // the number of comparisons produced from the filter so far
 }
 
-// operators has the operators of conditions, by DuckDB's names.
+// operators maps DuckDB's names of comparisons to the operators of a Condition.
 var operators = map[string]string{
 	"CONJUNCTION_AND": "AND", "CONJUNCTION_OR": "OR", "COMPARE_EQUAL": "=", "COMPARE_NOTEQUAL": "<>",
 	"COMPARE_LESSTHAN": "<", "COMPARE_LESSTHANOREQUALTO": "<=", "COMPARE_GREATERTHAN": ">", "COMPARE_GREATERTHANOREQUALTO": ">=",
 	"IS_NULL": "IS NULL", "OPERATOR_IS_NULL": "IS NULL", "IS_NOT_NULL": "IS NOT NULL", "OPERATOR_IS_NOT_NULL": "IS NOT NULL",
 }
 
-// condition converts a filter. A part that is not understood has no operator, so that all rows pass it.
+// condition converts a filter to a Condition. A part that is not understood gets no operator, which lets all rows
+// pass.
 func (c *filtered) condition(filter object) *workpb.Condition {
 	combined := &workpb.Condition{}
 	switch kind := text(filter, "filter_type"); kind {
-	case "OPTIONAL_FILTER": // another operator applies it again
+	case "OPTIONAL_FILTER": // another operator applies this filter again
 		return c.condition(field(filter, "child_filter"))
 	case "CONSTANT_COMPARISON":
 		return c.comparison(operators[text(filter, "comparison_type")], field(filter, "constant"))
@@ -140,7 +143,7 @@ func (c *filtered) test(operator, value string) *workpb.Condition {
 	return &workpb.Condition{Operator: operator, Column: &workpb.Column{Name: c.column.GetName(), Type: c.column.GetType()}, Value: value}
 }
 
-// storedValue returns a constant as in Condition.value.
+// storedValue formats a constant as Condition.value expects it.
 func storedValue(v any) (string, bool) {
 	const longest = 1 << 10 // bytes
 	switch v := v.(type) {
@@ -148,9 +151,9 @@ func storedValue(v any) (string, bool) {
 		return v.String(), true
 	case bool:
 		return map[bool]string{false: "0", true: "1"}[v], true
-	case string: // decoding replaces invalid bytes
+	case string: // JSON decoding replaces invalid bytes
 		return v, len(v) <= longest && !strings.ContainsRune(v, utf8.RuneError)
-	case object: // the halves of 128 bits
+	case object: // the two halves of a 128-bit integer
 		upper, hasUpper := new(big.Int).SetString(fmt.Sprint(v["upper"]), 10)
 		if lower, hasLower := new(big.Int).SetString(fmt.Sprint(v["lower"]), 10); hasUpper && hasLower {
 			return upper.Add(upper.Lsh(upper, 64), lower).String(), true

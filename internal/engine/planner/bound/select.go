@@ -5,17 +5,17 @@ import (
 	"slices"
 )
 
-// Select is the outermost SELECT of a plan. Its parts that need all rows can be left to a merge.
+// Select is the outermost SELECT of a plan. The clauses that need all rows can be deferred to a merge.
 type Select struct {
 	plan *Plan
-	// Rows is the input of its DISTINCT, ORDER BY and LIMIT; nil if it has none of them.
+	// Rows is the input of the SELECT's DISTINCT, ORDER BY and LIMIT, or nil if it has none of these clauses.
 	Rows *Plan
-	// Records is the input of its aggregates; nil if it doesn't aggregate.
+	// Records is the input of the SELECT's aggregates, or nil if it doesn't aggregate.
 	Records *Plan
 	// Windows means that it has a window function.
 	Windows bool
 
-	modifiers []*operator // from the top
+	modifiers []*operator // outermost first
 	aggregate *operator
 	volatile  string // a volatile function in its keys, in its aggregates, or above them
 }
@@ -32,7 +32,8 @@ func (p *Plan) Select() *Select {
 	if o.name != projection { // a set operation
 		return s
 	}
-	// A subquery in an expression is on the right of a join, and one in FROM starts with a projection or a modifier.
+	// Walk down the operators of this SELECT. The walk doesn't enter subqueries: a subquery in an expression is on
+	// the right side of a join, and a subquery in FROM starts with a projection or a modifier.
 	for own := o; o == own || slices.Contains(belowProjection, o.name); o = o.children[0] {
 		s.Windows = s.Windows || o.name == window && len(o.groups) > 0
 		if o.volatile != "" {
@@ -51,8 +52,8 @@ var belowProjection = []string{"UNNEST", "FILTER", window, aggregate, "CROSS_PRO
 
 func (o *operator) isModifier() bool { return o.name == limit || o.name == order || o.name == distinct }
 
-// dropsSortKeys reports whether an operator is the projection that removes the sort keys of the SELECT below it,
-// and not a SELECT of its own. DuckDB numbers the operators of one SELECT together.
+// dropsSortKeys reports whether o is merely the projection that removes the sort keys of the SELECT below it,
+// rather than a separate SELECT. It relies on DuckDB numbering the operators of one SELECT together.
 func dropsSortKeys(o *operator) bool {
 	const distance = 5
 	if o.name != projection || !o.children[0].isModifier() {
@@ -82,14 +83,14 @@ type Modifiers struct {
 
 // SortKey is a column by which a SELECT sorts. A term such as ALL stands for several.
 type SortKey struct {
-	// Column is its index in the answer; -1 if the answer lacks it.
+	// Column is the key's index in the answer, or -1 if the answer doesn't include it.
 	Column                 int
 	Collation              string
 	Descending, NullsFirst bool
 	id                     columnID
 }
 
-// Modifiers returns the modifiers of a SELECT, or why a merge can't apply them.
+// Modifiers returns the modifiers of a SELECT, or an error if a merge can't apply them.
 func (s *Select) Modifiers() (m Modifiers, err error) {
 	m = Modifiers{Limit: -1, Offset: -1}
 	for _, o := range s.modifiers {
@@ -128,7 +129,8 @@ func rowCount(n object) (int64, error) {
 func (s *Select) orders(o *operator) (keys []SortKey, err error) {
 	for _, term := range objects(o.node, "orders") {
 		e := field(term, "expression")
-		for len(objects(e, "children")) == 1 { // DuckDB compares some types through a function, and so will the merge
+		// Skip the function through which DuckDB compares some types. The merge's ORDER BY will apply it again.
+		for len(objects(e, "children")) == 1 {
 			e = objects(e, "children")[0]
 		}
 		ids := columnsIn([]object{e}, o.in)
@@ -143,7 +145,7 @@ func (s *Select) orders(o *operator) (keys []SortKey, err error) {
 	return keys, nil
 }
 
-// Find looks for a sort key in the plan of another query, which has the same rows and appends columns to them. It
+// Find looks for a sort key in the plan of another query, which has the same rows plus appended columns. It
 // returns the key's index among the appended columns, or -1.
 func (s *Select) Find(key SortKey, in *Plan) int {
 	own, others := s.plan.meanings(), in.meanings()
@@ -156,7 +158,7 @@ func (s *Select) Find(key SortKey, in *Plan) int {
 // ErrCollation says that a value has a collation. A collation is a part of the value's type, and Arrow can't carry it.
 var ErrCollation = errors.New("a collation can't be carried from batch to batch")
 
-// CheckAnswer returns why the rows of a SELECT's answer can't go from batches to a merge; nil if they can.
+// CheckAnswer returns an error if the rows of a SELECT's answer can't be passed from batches to a merge.
 func (p *Plan) CheckAnswer() error {
 	o := p.root
 	for o.isModifier() {
@@ -193,7 +195,8 @@ func hasCollation(v any) bool {
 func (s *Select) CheckGroups() error {
 	o := s.aggregate
 	switch {
-	case s.volatile != "": // the parts may repeat an expression, or unite equal ones
+	// Splitting may evaluate an expression twice, or evaluate two equal expressions only once.
+	case s.volatile != "":
 		return errors.New(s.volatile + " returns a different value on each call")
 	case hasCollation(o.node["groups"]) || hasCollation(o.node["expressions"]):
 		return ErrCollation
@@ -224,7 +227,7 @@ func (s *Select) Keys() int { return len(s.aggregate.keys) }
 // HasSets reports whether a SELECT that aggregates has ROLLUP, CUBE or several GROUPING SETS.
 func (s *Select) HasSets() bool { return len(s.aggregate.groups) > 1 }
 
-// IsKey reports whether a column of the answer is a key of a SELECT with GROUP BY ALL.
+// IsKey reports whether a column of the answer is a grouping key. It is meant for a SELECT with GROUP BY ALL.
 func (s *Select) IsKey(column int) bool {
 	return column < len(s.plan.root.out) && slices.Contains(s.aggregate.keys, s.plan.root.out[column])
 }

@@ -5,10 +5,10 @@ import (
 	"slices"
 )
 
-// Splittable returns the tables for which a frequent key may be spread over several batches. Each of these batches
-// then needs all rows with that key from the other tables. The choice must be valid. The result is empty unless the
-// tables meet in inner and left joins by `=`. In such joins a NULL key matches nothing, so no batch needs all rows
-// with that key.
+// Splittable returns the tables whose rows with a frequent key may be spread over several batches. Each of these
+// batches then needs all rows with that key from the other tables. The choice must be valid. The result is empty
+// unless the tables are joined only by inner and left joins on `=`. In such joins a NULL key matches nothing, so
+// no batch needs all rows with a NULL key.
 func (p *Plan) Splittable(choice Choice) []int {
 	if len(choice.Tables) < 2 || p.castTables(choice) > 1 {
 		return nil
@@ -20,8 +20,8 @@ func (p *Plan) Splittable(choice Choice) []int {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(choice.Tables)), func(table int) bool { return p.CheckSplit(table) != nil })
 }
 
-// castTables counts the tables whose key is hashed in another type. A value that doesn't fit that type is hashed
-// as NULL, and may still match a value of a second such table.
+// castTables counts the tables whose key is cast to another type for hashing. A value that doesn't fit that type
+// is hashed as NULL, although it may still match a value in a second such table.
 func (p *Plan) castTables(choice Choice) (n int) {
 	for table, key := range choice.Tables {
 		if !slices.EqualFunc(key, choice.Types, func(index int, hashed Column) bool { return sameType(p.typeOf(Column{table, index}), p.typeOf(hashed)) }) {
@@ -31,7 +31,7 @@ func (p *Plan) castTables(choice Choice) (n int) {
 	return n
 }
 
-// equalities returns the equalities of an operator on which divided tables may meet.
+// equalities returns the equalities of an operator on which divided tables may be joined.
 func (c *checker) equalities(o *operator) []equality {
 	plainLeft := (o.name == "COMPARISON_JOIN" || o.name == "ANY_JOIN") && text(o.node, "join_type") == "LEFT"
 	switch {

@@ -11,7 +11,7 @@ import (
 type Use int
 
 const (
-	// Unread columns may have any value.
+	// Unread columns don't affect the answer.
 	Unread Use = iota
 	// Copied columns go into the answer unchanged, and affect nothing else.
 	Copied
@@ -25,7 +25,8 @@ type Uses struct {
 	plan    *Plan
 	columns map[columnID][]demand
 	visited map[*operator]bool
-	// observe gets each expression that is used, with the columns that its references mean. It may be nil.
+	// observe is called for each expression that is used, with the columns that its references point to. It may be
+	// nil.
 	observe func(e object, in []columnID)
 }
 
@@ -35,8 +36,8 @@ type demand struct {
 	path fieldPath
 }
 
-// fieldPath has the names that lead through STRUCTs to a field, each with a NUL byte after it. It is empty for
-// a whole column.
+// fieldPath is the path to a nested STRUCT field: a sequence of names, each followed by a NUL byte. It is empty
+// for a whole column.
 type fieldPath string
 
 func pathOf(fields ...string) (path fieldPath) {
@@ -46,7 +47,7 @@ func pathOf(fields ...string) (path fieldPath) {
 	return path
 }
 
-// overlaps reports whether one of two fields is in the other.
+// overlaps reports whether one of the two fields contains the other.
 func (p fieldPath) overlaps(other fieldPath) bool {
 	return strings.HasPrefix(string(p), string(other)) || strings.HasPrefix(string(other), string(p))
 }
@@ -110,7 +111,7 @@ func (u *Uses) rows(o *operator) {
 	case "INTERSECT", "EXCEPT", "RECURSIVE_CTE", "PIVOT", "GET":
 		u.computed(o.in)
 	default:
-		for key, v := range o.node { // also the fields that this package doesn't know
+		for key, v := range o.node { // includes fields that this package doesn't know
 			if key != "children" && key != "conditions" {
 				u.value(v, o.in, "")
 			}
@@ -128,7 +129,7 @@ func (u *Uses) computed(ids []columnID) {
 	}
 }
 
-// column notes a demand for a column, and for the columns of which it is made.
+// column records a demand for a column, and for the columns from which it is computed.
 func (u *Uses) column(id columnID, d demand) {
 	if slices.Contains(u.columns[id], d) {
 		return
@@ -139,15 +140,16 @@ func (u *Uses) column(id columnID, d demand) {
 		u.value(c.expression, c.in, d.path)
 	case c.from >= 0:
 		u.column(c.from, d)
-	case c.by.name == "UNION": // the type of each side depends on the other's
+	// A union counts as a computation, because the type of each side depends on the type of the other.
+	case c.by.name == "UNION":
 		for _, side := range c.by.children {
 			u.column(side.out[id-c.by.first], demand{Computed, d.path})
 		}
 	}
 }
 
-// value notes the columns from which an expression is computed, or its field at a path. Column references are indexes
-// into `in`.
+// value records the columns from which an expression is computed. If path is not empty, only that field of the
+// expression is needed. Column references are indexes into `in`.
 func (u *Uses) value(v any, in []columnID, path fieldPath) {
 	switch v := v.(type) {
 	case []any:
@@ -164,7 +166,7 @@ func (u *Uses) value(v any, in []columnID, path fieldPath) {
 			u.value(of, in, pathOf(name)+path)
 		} else {
 			for key, e := range v {
-				if key != "function_data" { // a lambda's references mean its own arguments
+				if key != "function_data" { // references inside a lambda point to its own arguments
 					u.value(e, in, "")
 				}
 			}
@@ -172,7 +174,8 @@ func (u *Uses) value(v any, in []columnID, path fieldPath) {
 	}
 }
 
-// extractedField returns the STRUCT and the name of an expression such as s.x; nil for other expressions.
+// extractedField splits an expression such as s.x into the STRUCT s and the field name x. It returns nil for other
+// expressions.
 func extractedField(e object) (of object, name string) {
 	if arguments := objects(e, "children"); text(e, "name") == "struct_extract" && len(arguments) == 2 {
 		if name = text(field(arguments[1], "value"), "value"); name != "" {

@@ -6,16 +6,16 @@ import (
 	"strings"
 )
 
-// Every batch computes the subqueries over whole tables again. That is right only if they give the same
-// rows each time. This file finds the operators that may not.
+// Every batch recomputes the subqueries over undivided tables. That is correct only if a subquery returns the same
+// rows each time. This file finds the operators that may break this rule.
 
-// volatileFunctions may give another value at each call. DuckDB's own list also has error(), which never gives a
-// value.
+// volatileFunctions may return a different value on each call. DuckDB's own list also includes error(), which
+// never returns a value.
 var volatileFunctions = strings.Fields(`
 	current_connection_id current_query current_query_id current_transaction_id currval gen_random_uuid
 	nextval pg_sleep random setseed sleep_ms stats uuid uuidv4 uuidv7 write_log`)
 
-// IsVolatile reports whether a function may give another value at each call. The name is in lower case.
+// IsVolatile reports whether a function may return a different value on each call. The name must be in lower case.
 func IsVolatile(function string) bool { return slices.Contains(volatileFunctions, function) }
 
 // orderedAggregates have a value that depends on the order of the rows.
@@ -27,12 +27,12 @@ var orderedAggregates = strings.Fields(`
 // peerWindows are the window functions that give rows with equal sort keys the same value.
 var peerWindows = []string{"WINDOW_RANK", "WINDOW_RANK_DENSE", "WINDOW_PERCENT_RANK", "WINDOW_CUME_DIST"}
 
-// Varies reports whether a query may give other rows each time that it runs.
+// Varies reports whether a query may return different rows each time it runs.
 func (p *Plan) Varies() bool {
 	return p.root.has(func(o *operator) bool { return p.varies(o) != "" })
 }
 
-// varies names the part of an operator that may give other rows each time; "" if there is none.
+// varies names the part of an operator that may return different rows each time, or returns "" if there is none.
 func (p *Plan) varies(o *operator) string {
 	switch {
 	case o.volatile != "":
@@ -47,8 +47,8 @@ func (p *Plan) varies(o *operator) string {
 	return p.dependsOnOrder(o)
 }
 
-// isUnordered reports whether the order of an operator's rows may change from one run to the next. Only
-// constants and table functions keep theirs.
+// isUnordered reports whether the order of an operator's rows may change from one run to the next. Only constants
+// and table functions have a stable order.
 func (o *operator) isUnordered() bool {
 	return o.has(func(below *operator) bool {
 		return below.table >= 0 || text(below.node, "name") == "seq_scan" || len(below.children) > 1 || below.name == aggregate || below.name == distinct
@@ -100,7 +100,8 @@ func (p *Plan) decide(keys, columns []columnID) bool {
 	})
 }
 
-// isUniqueBy reports whether an operator's rows are groups whose keys are all among some columns.
+// isUniqueBy reports whether an operator outputs one row per group, and the given columns include all grouping
+// keys.
 func (o *operator) isUniqueBy(columns []columnID) bool {
 	for o.name == order || o.name == projection || o.name == "FILTER" {
 		o = o.children[0]
@@ -120,7 +121,7 @@ func sortKeys(n object) (keys []object) {
 	return keys
 }
 
-// columnsIn returns the columns of those expressions that are plain references.
+// columnsIn returns the column of each expression that is a plain column reference.
 func columnsIn(expressions []object, in []columnID) (ids []columnID) {
 	for _, e := range expressions {
 		if index := number(e["index"]); text(e, "expression_class") == "BOUND_REF" && index < len(in) {
@@ -146,8 +147,8 @@ func sortsArguments(call object, in []columnID) bool {
 	return len(columns) == len(arguments) && containsAll(keys, columns)
 }
 
-// isScalarSubquery reports whether DuckDB has added an aggregate to take the only row of a subquery. Such an aggregate
-// lacks the groupings_index that every SELECT has.
+// isScalarSubquery reports whether o is an aggregate that DuckDB added to take the only row of a subquery. Unlike
+// the aggregate of a SELECT, it has no groupings_index.
 func (o *operator) isScalarSubquery() bool { return number(o.node["groupings_index"]) == math.MaxInt }
 
 // isKeyValue reports whether DuckDB has added a call to keep a key's original value. It does that for keys that it
@@ -156,7 +157,7 @@ func isKeyValue(call object) bool {
 	return text(call, "name") == "first" && text(call, "alias") == "__collated_group"
 }
 
-// has reports whether an operator, or one below it, satisfies a condition.
+// has reports whether the predicate is true for o or for any operator below it.
 func (o *operator) has(is func(*operator) bool) bool {
 	return is(o) || slices.ContainsFunc(o.children, func(child *operator) bool { return child.has(is) })
 }

@@ -1,8 +1,8 @@
-// Package catalog decides which tables a job has: the named ones, and the files that its queries name,
-// with the options of calls such as read_csv. It lets DuckDB parse the queries, and opens no file.
+// Package catalog decides which tables a job has: the named tables, and the files that its queries mention,
+// with the options of calls such as read_csv. It uses DuckDB to parse the queries, and opens no files.
 //
-// The planner's answer is the one that counts. Other workers ask again to verify a plan, and a client
-// asks if it must know the files. The coordinator never does.
+// The planner's result is authoritative. Other workers use this package to verify a plan, and a client uses it
+// when it needs to know the files. The coordinator never uses it.
 package catalog
 
 import (
@@ -28,14 +28,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// ErrNoInput is the error for a job without an input whose first stage reads the input.
+// ErrNoInput is returned when a job's first stage reads the input, but the job has none.
 var ErrNoInput = errors.New("no input: name files, folders or patterns, or - for standard input; " +
 	"or let the query read only files, as in FROM 'data.csv', and tables, as in --table NAME=FILE")
 
-// Catalog is the tables of a job, for one goroutine.
+// Catalog holds the tables of a job. It is not safe for concurrent use.
 type Catalog struct {
-	// Spec is a copy of the job's. Each query is one SELECT that reads tables by name, and
-	// table_options include the options in the queries.
+	// Spec is a rewritten copy of the job's spec. Each of its queries is one SELECT that reads tables by name, and
+	// its table_options include the options given in the queries.
 	Spec *pb.JobSpec
 	// Tables are the named tables, and then the files that the queries name. Each has only its name
 	// and its source.
@@ -46,13 +46,13 @@ type Catalog struct {
 	db      derive.Querier
 	files   []namedFiles
 	parsed  map[string]*script.Query // by text
-	tableOf map[*script.Ref]string   // for each place where a query names files
+	tableOf map[*script.Ref]string   // the table for each place where a query names files
 }
 
 // namedFiles is a table that a query names by its paths.
 type namedFiles struct {
 	name string
-	// source has only what the query says.
+	// source holds only the settings that the query itself specifies.
 	source *pb.Source
 }
 
@@ -89,11 +89,12 @@ func refuse(format string, args ...any) error {
 // query is a field of a job that holds SQL.
 type query struct {
 	sql *string
-	// path is the field's in a job file, and stage is the stage's name or number.
+	// path is the field's path in a job file, and stage is the stage's name or number.
 	path, stage string
 }
 
-// queriesOf returns the queries of a list of stages. Prefix begins the numbers of stages without a name.
+// queriesOf returns the queries of a list of stages. An unnamed stage is identified by prefix followed by its
+// number.
 func queriesOf(stages []*pb.Stage, list, prefix string) (all []query) {
 	for i, s := range stages {
 		path, name := fmt.Sprintf("%s[%d]", list, i), cmp.Or(s.GetName(), prefix+strconv.Itoa(i+1))
@@ -108,7 +109,7 @@ func queriesOf(stages []*pb.Stage, list, prefix string) (all []query) {
 	return all
 }
 
-// parse reads a script, once.
+// parse parses a script and caches the result.
 func (c *Catalog) parse(ctx context.Context, sql string) (q *script.Query, err error) {
 	if q = c.parsed[sql]; q == nil {
 		q, err = script.Read(ctx, c.db, sql)
@@ -117,7 +118,7 @@ func (c *Catalog) parse(ctx context.Context, sql string) (q *script.Query, err e
 	return q, err
 }
 
-// resolve adds the files that a script names to the tables, and replaces the script with its query over them.
+// resolve adds a table for the files that a script names, and replaces the script with a query over these tables.
 func (c *Catalog) resolve(ctx context.Context, sql *string) error {
 	q, err := c.parse(ctx, *sql)
 	if err != nil {
@@ -154,7 +155,9 @@ func (c *Catalog) knows(name string) bool {
 
 // nameFiles returns the name of the table that a reader reads, and adds the table if it is new.
 func (c *Catalog) nameFiles(r *reader) string {
-	for i, path := range r.source.GetFiles() { // as in read_csv('/dev/stdin'), after the client has copied the pipe
+	// Replace a path that the job's tables map to another file. For read_csv('/dev/stdin'), that file is the
+	// client's copy of the pipe.
+	for i, path := range r.source.GetFiles() {
 		r.source.Files[i] = cmp.Or(c.Spec.GetTables()[path], path)
 	}
 	for _, f := range c.files {
@@ -171,7 +174,8 @@ func (c *Catalog) nameFiles(r *reader) string {
 	return name
 }
 
-// add adds a table. Its options are the job's if that has no input, then the given ones, and then its table_options.
+// add adds a table. Its options are merged in this order: the job's source options (only if the job has no input),
+// the given options, and the table's entry in table_options.
 func (c *Catalog) add(name string, given *pb.Source) {
 	own, set := proto.CloneOf(given), c.Spec.GetTableOptions()[name]
 	proto.Merge(own, set)
@@ -208,15 +212,15 @@ func (c *Catalog) unknownOptions() (faults jobspec.Faults) {
 	return faults
 }
 
-// Named returns the tables that have one of some names, in the order of the tables.
+// Named returns the tables with the given names, in their original order.
 func Named(tables []*workpb.Table, names ...string) []*workpb.Table {
 	return slices.DeleteFunc(slices.Clone(tables), func(t *workpb.Table) bool {
 		return !slices.ContainsFunc(names, func(name string) bool { return sqlname.Equal(name, t.GetName()) })
 	})
 }
 
-// Reads returns the names of the tables in a query of Spec, or in one that is derived from it. An empty
-// query has none.
+// Reads returns the names of the tables that a query reads. The query must come from Spec, or be derived from such
+// a query. An empty query reads no tables.
 func (c *Catalog) Reads(ctx context.Context, sql string) (names []string, err error) {
 	if sql == "" {
 		return nil, nil
@@ -231,8 +235,8 @@ func (c *Catalog) Reads(ctx context.Context, sql string) (names []string, err er
 	return names, nil
 }
 
-// Outline returns the script.Query.Outline of one of the job's own queries. It calls the source's table `input`, and
-// other files by their base names.
+// Outline returns the script.Query.Outline of one of the job's own queries. In the outline, the source's table is
+// called `input`, and other files are called by their base names.
 func (c *Catalog) Outline(ctx context.Context, sql, source string) (string, error) {
 	q, err := c.parse(ctx, sql)
 	if err != nil {
@@ -251,7 +255,7 @@ func (c *Catalog) Outline(ctx context.Context, sql, source string) (string, erro
 	}), nil
 }
 
-// AsInput returns a query of Spec that reads `input` in place of a table.
+// AsInput rewrites a query of Spec to read `input` in place of the given table.
 func (c *Catalog) AsInput(ctx context.Context, sql, table string) (string, error) {
 	q, err := c.parse(ctx, sql)
 	if err != nil {

@@ -14,8 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Tables returns the tables of a job, for a client. It returns only the named ones if this build has no SQL, or
-// if a query is wrong, which the planner will report.
+// Tables returns the tables of a job, for use by a client. It returns only the named tables if this build has no
+// SQL support, or if a query is invalid. The planner reports an invalid query later.
 func Tables(ctx context.Context, spec *pb.JobSpec) []*workpb.Table {
 	tables := newCatalog(nil, spec).Tables
 	if len(jobspec.Queries(spec)) > 0 {
@@ -40,8 +40,9 @@ func LacksInput(ctx context.Context, spec *pb.JobSpec) bool {
 	return errors.Is(err, ErrNoInput)
 }
 
-// Check returns the faults of a job's queries that show without its data: syntax errors, unknown tables and options,
-// and what a query may not do. It binds the queries that read no table. A build without SQL finds no faults.
+// Check returns the faults in a job's queries that can be found without data: syntax errors, unknown tables and
+// options, and forbidden operations. It also binds the queries that read no table. A build without SQL finds no
+// faults.
 func Check(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
 	if len(jobspec.Queries(spec)) == 0 {
 		return newCatalog(nil, spec).unknownOptions()
@@ -57,7 +58,8 @@ func Check(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
 			return nil
 		}
 		faults = c.unknownOptions()
-		if jobspec.LacksInput(spec) || jobspec.HasInput(spec) { // jobspec.Check reports the first
+		// jobspec.Check already reports a missing input.
+		if jobspec.LacksInput(spec) || jobspec.HasInput(spec) {
 			return nil
 		}
 		if _, err := c.FirstTables(ctx); err != nil {
@@ -83,8 +85,8 @@ func (c *Catalog) check(ctx context.Context, sql *string) error {
 	return err
 }
 
-// Mentions reports whether a word or a string in a job's queries satisfies is. It needs no DuckDB, so a client
-// calls it to avoid the other functions here, which wait for DuckDB to start.
+// Mentions reports whether the predicate is true for any word or string in a job's queries. It doesn't need
+// DuckDB, so a client uses it to avoid calling the other functions here, which wait for DuckDB to start.
 func Mentions(spec *pb.JobSpec, is func(text string) bool) bool {
 	for _, sql := range jobspec.Queries(spec) {
 		if script.Mentions(*sql, is) {

@@ -20,29 +20,31 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// readerFormat returns the format of a table function that Millrace's own reader replaces; otherwise unspecified.
+// readerFormat returns the format that a table function reads, if Millrace's own reader replaces that function.
+// Otherwise it returns the unspecified format.
 func readerFormat(function string) pb.Format {
 	return formats.Find(func(r *formats.Row) bool { return slices.Contains(r.Functions, function) })
 }
 
 // reader is a path in a query, or a call such as read_csv.
 type reader struct {
-	// name is the table's name, unless another table has it.
+	// name is the name for the table, unless another table already uses it.
 	name   string
 	source *pb.Source
-	// columns are the only columns of the files that the query sees; nil for all.
+	// columns restricts which columns of the files the query sees. Nil means all.
 	columns []string
 	// filename is the name of the column with the file's path.
 	filename string
-	// types are by position, for the columns in source.Csv.Names.
+	// types has the type of each column in source.Csv.Names, by position.
 	types []string
 	// undetected means that the call has auto_detect = false.
 	undetected bool
-	// choices have the version or time of a Delta or Iceberg table.
+	// choices select the version or time of a Delta or Iceberg table.
 	choices []location.Choice
 }
 
-// readerOf returns the reader for a reference that names no known table, or an older snapshot of one.
+// readerOf returns the reader for a reference that names either an unknown table or an older snapshot of a known
+// table.
 func (c *Catalog) readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 	switch {
 	case ref.Call && readerFormat(ref.Name) == 0:
@@ -139,7 +141,7 @@ func newReader(function string, arguments []script.Value) (*reader, error) {
 	return r, r.finish()
 }
 
-// finish applies the options that depend on others.
+// finish applies the options that depend on other options.
 func (r *reader) finish() error {
 	names := r.source.GetCsv().GetNames()
 	if len(r.types) > len(names) {
@@ -166,7 +168,8 @@ func (r *reader) finishCSV() {
 		c.Delimiter, c.Quote, c.Comment = cmp.Or(c.Delimiter, new(",")), cmp.Or(c.Quote, new(`"`)), cmp.Or(c.Comment, new(""))
 		c.Header, c.Skip = cmp.Or(c.Header, new(false)), cmp.Or(c.Skip, new(uint32(0)))
 	}
-	// Only strict_mode = false may drop further fields. Otherwise they stay visible, and so do folder columns.
+	// Extra fields may be dropped only with strict_mode = false. Otherwise they stay visible, as do the columns
+	// that come from folder names.
 	if c := r.source.GetCsv(); c == nil || c.Strict == nil || c.GetStrict() {
 		r.columns = nil
 	}
@@ -196,7 +199,7 @@ func (r *reader) declare(name, typ string) {
 	r.source.Types = strings.TrimPrefix(r.source.GetTypes()+", "+duckdb.QuoteName(name)+" "+typ, ", ")
 }
 
-// option applies a value to a reader. Its error continues "the option NAME".
+// option applies a value to a reader. Its error text is appended to the words "the option NAME".
 type option func(*reader, script.Value) error
 
 // optionsOf returns the options of the functions that read a format, by name.
@@ -230,7 +233,8 @@ func optionsOf(f pb.Format) map[string]option {
 	add("columns", setColumns)
 	add("compression", setCompression)
 	add("ignore_errors", boolean(func(r *reader, b bool) { r.source.IgnoreErrors = b }))
-	add("sample_size", unneeded) // a value that disproves a guessed type restarts the job with a wider one
+	// A sample size is unneeded: if a value doesn't fit a guessed type, the job restarts with a wider type.
+	add("sample_size", unneeded)
 	recordBytes := number(func(r *reader, n uint32) { r.source.MaxRecordBytes = new(int64(n)) })
 	if f == pb.Format_FORMAT_JSON {
 		add("format", oneOf("it is always detected", "auto", "array", "newline_delimited", "nd", "unstructured"))
@@ -301,7 +305,8 @@ func number(set func(*reader, uint32)) option {
 	}
 }
 
-// oneOf is an option whose allowed values all say what the reader does anyway.
+// oneOf returns an option that accepts only the allowed values, and has no effect. These values describe what the
+// reader does anyway.
 func oneOf(advice string, allowed ...string) option {
 	return func(_ *reader, v script.Value) error {
 		if slices.Contains(allowed, sqlname.Fold(v.Text)) {
@@ -312,7 +317,8 @@ func oneOf(advice string, allowed ...string) option {
 }
 
 func setEscape(r *reader, escape string) {
-	if escape != "" { // the default, a doubled quote, reads text without escapes too
+	// An empty escape keeps the default, a doubled quote, which also works for text without escapes.
+	if escape != "" {
 		r.csv().Escape = &escape
 	}
 }
@@ -362,7 +368,7 @@ func setTypes(r *reader, v script.Value) error {
 	return nil
 }
 
-// setColumns takes a struct of all columns: those of CSV by position, and those of JSON by name.
+// setColumns takes a struct that lists all columns. CSV columns are matched by position, and JSON columns by name.
 func setColumns(r *reader, v script.Value) error {
 	for _, column := range v.Items {
 		if column.Name == "" {

@@ -6,13 +6,13 @@ import (
 	"strings"
 )
 
-// part is a column of a partial that holds the state of aggregates.
+// part is a column of a partial result. It holds intermediate state for one or more aggregates.
 type part struct {
 	name    string // quoted
 	partial string // an expression over the input
 	combine string // an expression over the partials, with %s for this column
-	wire    string // the type that carries a HUGEINT; the default one if empty
-	typ     string // of partial
+	wire    string // the type in which a HUGEINT is transferred; empty for the default
+	typ     string // the type of the partial expression
 }
 
 // aggregate is a call of an aggregate function in the query.
@@ -20,9 +20,9 @@ type aggregate struct {
 	node    node
 	name    string   // in lower case
 	args    []string // in SQL
-	filter  string   // its condition in SQL; empty if there is none
-	argType string   // of the first argument
-	typ     string   // of its value
+	filter  string   // the SQL of the FILTER condition; empty if there is none
+	argType string   // the type of the first argument
+	typ     string   // the type of the result
 	final   string   // its value, as an expression over the combined parts
 }
 
@@ -43,24 +43,25 @@ func (a *aggregate) where(condition string) *aggregate {
 	return &narrower
 }
 
-// withoutNulls returns the aggregate over the rows in which its first argument has a value.
+// withoutNulls returns the aggregate restricted to the rows in which its first argument is not NULL.
 func (a *aggregate) withoutNulls() *aggregate { return a.where("(" + a.args[0] + ") IS NOT NULL") }
 
-// combinesList reports whether an aggregate's parts are combined through a list of them. Neither the order of
-// that list nor its NULLs matter.
+// combinesList reports whether an aggregate's parts are collected into a list in order to be combined. The order
+// of the list doesn't matter, and NULLs in it are ignored.
 func (a *aggregate) combinesList() bool { return a.name == sketched || moments[a.name].name != "" }
 
-// partName matches the name of a part, which is an aggregate's argument when a merge is split in turn.
+// partName matches the name of a part. Such a name appears as an aggregate's argument when a merge is itself
+// split.
 var partName = regexp.MustCompile(`^__p\d+$`)
 
-// combinable are the aggregates that also combine their own results.
+// combinable are the aggregates whose partial results are combined by the same function, such as min.
 var combinable = map[string]bool{
 	"min": true, "max": true, "bool_and": true, "bool_or": true, "bit_and": true, "bit_or": true,
 	"bit_xor": true, "product": true, "any_value": true,
 }
 
-// moments are the aggregates of count, mean and squared deviations. Each has a formula over the struct
-// %[1]s of n, m and s, and its name in DuckDB's errors.
+// moments are the aggregates that are computed from the count (n), the mean (m) and the sum of squared deviations
+// (s). Each entry has a formula, in which %[1]s is a struct of n, m and s, and the name that DuckDB's errors use.
 var moments = map[string]moment{
 	"var_samp":    {varSamp, "VARSAMP"},
 	"variance":    {varSamp, "VARSAMP"},
@@ -90,7 +91,7 @@ var idempotent = map[string]bool{
 	"min": true, "max": true, "bool_and": true, "bool_or": true, "bit_and": true, "bit_or": true, sketched: true,
 }
 
-// parts collects the columns of a partial; equal ones are kept once.
+// parts collects the columns of a partial, without duplicates.
 type parts struct {
 	list []*part
 	seen map[string]*part
@@ -115,7 +116,7 @@ func (p *parts) takeApart(a *aggregate) error {
 	case name == "count" && one:
 		a.final = p.countOf(a, a.args[0])
 	case one && (name == "count_if" || name == "countif"):
-		// Over no rows it is NULL, as a sum is.
+		// Like sum, count_if returns NULL if there are no rows.
 		a.final = p.add(a.call(name, a.args[0]), "sum(%s)", "DECIMAL(38,0)")
 	case name == "sum" && one:
 		a.final = p.add(a.call("sum", a.args[0]), "sum(%s)", sumWire(a.argType))
@@ -128,7 +129,8 @@ func (p *parts) takeApart(a *aggregate) error {
 		return p.takeAverage(a)
 	case combinable[name] && one:
 		a.final = p.add(a.call(name, a.args[0]), name+"(%s)", "")
-	case name == "bitstring_agg" && len(a.args) == 3: // with its bounds, so that all partials have one length
+	// The call must include its bounds, so that all partials have the same length.
+	case name == "bitstring_agg" && len(a.args) == 3:
 		a.final = p.add(a.call(name, strings.Join(a.args, ", ")), "bit_or(%s)", "")
 	case moments[name].name != "" && one:
 		p.takeMoments(a)
@@ -148,8 +150,8 @@ func (p *parts) countOf(a *aggregate, arg string) string {
 	return "coalesce(" + p.add(a.call("count", arg), "sum(%s)", "") + ", 0)"
 }
 
-// sumWire returns the type that carries a sum of small integers: 38 digits hold it, and cost less than
-// text. It returns "" for other types.
+// sumWire returns the type in which a sum of small integers is transferred. A 38-digit DECIMAL holds the sum, and
+// is cheaper than text. It returns "" for other types.
 func sumWire(kind string) string {
 	switch kind {
 	case "BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT":
@@ -158,24 +160,25 @@ func sumWire(kind string) string {
 	return ""
 }
 
-// extremeBy gives min or max for the aggregates that return the value at the extreme of another.
+// extremeBy maps aggregates such as arg_min and max_by to the extreme that they look for, min or max.
 var extremeBy = map[string]string{"arg_min": "min", "argmin": "min", "min_by": "min", "arg_max": "max", "argmax": "max", "max_by": "max"}
 
-// takeExtremeBy carries the value and its key. DuckDB ignores rows in which either is NULL. Of
-// equal keys it keeps the first, and so does the merge.
+// takeExtremeBy splits an aggregate such as arg_min. The partial holds both the value and its key. DuckDB ignores
+// rows in which either is NULL. Among equal keys it keeps the first, and so does the merge.
 func (p *parts) takeExtremeBy(a *aggregate, extreme string) {
 	by := p.add(a.withoutNulls().call(extreme, a.args[1]), extreme+"(%s)", "")
 	a.final = p.add(a.call("arg_"+extreme, strings.Join(a.args, ", ")), fmt.Sprintf("arg_%s(%%s, %s)", extreme, by), "")
 }
 
-// takeMoments carries count, mean and the sum of squared deviations of each
-// batch, combined pairwise as Chan, Golub and LeVeque do.
+// takeMoments splits an aggregate such as variance. The partial holds each batch's count, mean and sum of squared
+// deviations. They are combined pairwise with the formula of Chan, Golub and LeVeque.
 func (p *parts) takeMoments(a *aggregate) {
 	x := fmt.Sprintf("CAST(%s AS DOUBLE)", a.args[0])
 	n := a.call("count", x)
 	column := p.add(
 		fmt.Sprintf("struct_pack(n := %s, m := %s, s := %s * %s)", n, a.call("avg", x), a.call("var_pop", x), n),
-		// Not FILTER: for each one, DuckDB reserves a copy of the arguments of all aggregates.
+		// Use list_filter rather than FILTER: for each FILTER clause, DuckDB reserves a copy of the arguments of
+		// all aggregates.
 		"list_reduce(nullif(list_filter(list(%[1]s), lambda a: a.n > 0), []), lambda a, b: struct_pack("+
 			"n := a.n + b.n, "+
 			"m := a.m + (b.m - a.m) * b.n / (a.n + b.n), "+
@@ -186,8 +189,8 @@ func (p *parts) takeMoments(a *aggregate) {
 		" ELSE CAST(error('%[3]s is out of range!') AS DOUBLE) END END", column, value, formula.name)
 }
 
-// takeAverage carries the exact sum and count. Their quotient may differ from DuckDB's in the last
-// digit, since DuckDB divides in the machine's long floats.
+// takeAverage splits an average into its exact sum and count. Their quotient may differ from DuckDB's result in
+// the last digit, because DuckDB divides using the machine's long double type.
 func (p *parts) takeAverage(a *aggregate) error {
 	kind := a.argType
 	sum, count := p.add(a.call("sum", a.args[0]), "sum(%s)", sumWire(kind)), p.countOf(a, a.args[0])

@@ -38,8 +38,7 @@ func (k *kept) part() processor.Part {
 	}}
 }
 
-// viaArrow answers a query by its partial and merge with the very steps and
-// record batches of a job.
+// viaArrow answers a query through its partial and merge, using the same steps and record batches as a real job.
 func (w *world) viaArrow(ctx context.Context, d *Derivation) (*answer, error) {
 	var partials []*kept
 	w.virtual(d)

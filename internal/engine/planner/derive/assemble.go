@@ -11,7 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// split derives a query over input. It returns an unsplittable if the query must run as one batch.
+// split derives the stages of a query that reads `input`. It returns an unsplittable error if the query must run
+// as one batch.
 func (d *deriver) split(ctx context.Context, root node, inputs int, result []*workpb.Column) (*Derivation, error) {
 	if inputs > 1 {
 		return nil, unsplittable("the query reads input more than once")
@@ -58,7 +59,7 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 	return parts, err
 }
 
-// adopt takes over the outcome of split. An unsplittable query becomes one batch.
+// adopt copies the result of split into the derivation. If the query is unsplittable, it runs as one batch.
 func (of *Derivation) adopt(parts *Derivation, err error) error {
 	if why, ok := errors.AsType[unsplittable](err); ok {
 		parts = &Derivation{Kind: One, Reason: protocol.OneBatchLabel + string(why)}
@@ -70,8 +71,8 @@ func (of *Derivation) adopt(parts *Derivation, err error) error {
 	return nil
 }
 
-// WithPartials returns the derivation with the queries that Table.NoPartials has left out. Its kind may
-// turn out to be One.
+// WithPartials returns the derivation with the queries that were left out because of Table.NoPartials. The
+// resulting kind may turn out to be One.
 func (of *Derivation) WithPartials(ctx context.Context, q Querier) (*Derivation, error) {
 	if of.postponed == nil {
 		return of, nil
@@ -80,7 +81,7 @@ func (of *Derivation) WithPartials(ctx context.Context, q Querier) (*Derivation,
 	if err != nil {
 		return nil, err
 	}
-	d, out := *of.postponed, *of // a Memo shares both
+	d, out := *of.postponed, *of // copy both, because a Memo shares them
 	d.q, d.in.NoPartials = q, false
 	err = out.adopt(d.split(ctx, root, 1, of.ResultColumns))
 	return &out, err

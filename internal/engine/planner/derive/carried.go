@@ -16,13 +16,13 @@ import (
 // Earlier is the table with the state that earlier runs have left.
 const Earlier = "__earlier"
 
-// Carried is a query whose state an incremental job carries from run to run. The state of totals is one partial
-// of all input so far, and each run gives the whole answer. The state of a DISTINCT is its keys, and each run gives
-// the rows of new keys.
+// Carried is a query whose state an incremental job carries from run to run. For a query that computes totals, the
+// state is one partial over all input so far, and each run outputs the whole answer. For a DISTINCT, the state is
+// the set of keys seen so far, and each run outputs the rows with new keys.
 type Carried struct {
 	// Partial, Combine and Merge are as in Derivation. Merge reads the answer of Update.
 	Partial, Combine, Merge string
-	// Columns are those of the partials, and of Update.
+	// Columns are the columns of the partials and of Update's result.
 	Columns []*workpb.Column
 	// State has the state's columns in their own types, and Stored in the types that Arrow carries.
 	State, Stored []*workpb.Column
@@ -35,10 +35,11 @@ type Carried struct {
 // HasTotals reports whether each run gives the whole answer.
 func (c *Carried) HasTotals() bool { return c.keys == nil }
 
-// IsKey reports whether a column of a state tells its rows apart.
+// IsKey reports whether a column of a state is part of the key that identifies the state's rows.
 func IsKey(c *workpb.Column) bool { return !partName.MatchString(c.GetName()) && c.GetName() != "__n" }
 
-// Carried returns how a query that isn't Direct is carried. If it can't be, Carried returns nil and the reason.
+// Carried returns how to carry the state of a query that isn't Direct. If the state can't be carried, it returns
+// nil and the reason.
 func (of *Derivation) Carried(ctx context.Context, q Querier) (_ *Carried, reason string, _ error) {
 	d, reason := &deriver{q: q, columns: of.BatchColumns}, strings.TrimPrefix(of.Reason, protocol.OneBatchLabel)
 	root := d.parseOverInput(ctx, of.tree)
@@ -56,13 +57,14 @@ func (of *Derivation) Carried(ctx context.Context, q Querier) (_ *Carried, reaso
 			Columns: of.PartialColumns, State: of.restored, Stored: of.PartialColumns,
 		}, "", nil
 	}
-	if plan, err := d.boundPlan(ctx, root); err == nil && of.Kind == PartialMerge { // its Reason only describes the split
+	// The Reason of a PartialMerge only describes the split, so ask the plan for a better reason.
+	if plan, err := d.boundPlan(ctx, root); err == nil && of.Kind == PartialMerge {
 		reason = fmt.Sprint(plan.CheckSplit(inputNumber(root)))
 	}
 	return nil, reason, ctx.Err()
 }
 
-// parseOverInput returns the tree of a query that names its input once; nil for any other text.
+// parseOverInput returns the parse tree of a query that names its input exactly once, or nil for any other query.
 func (d *deriver) parseOverInput(ctx context.Context, query string) node {
 	if root, err := parseOne(ctx, d.q, query); err == nil && len(find(root, isData)) == 1 {
 		return root
@@ -70,8 +72,8 @@ func (d *deriver) parseOverInput(ctx context.Context, query string) node {
 	return nil
 }
 
-// takeModifier removes and returns a query's only modifier, if it has a kind and the rest treats each record
-// independently. Otherwise it returns nil, and the tree is of no more use.
+// takeModifier removes and returns a query's only modifier, provided that it is of the given kind and the rest of
+// the query treats each record independently. Otherwise it returns nil, and the caller must discard the tree.
 func (d *deriver) takeModifier(ctx context.Context, root node, ofKind string) node {
 	modifiers := nodes(root, "modifiers")
 	if len(modifiers) != 1 || kind(modifiers[0]) != ofKind {
@@ -119,7 +121,8 @@ func (d *deriver) carryDistinct(ctx context.Context, root node, result []*workpb
 	return newDistinct(rows, columns, result, keys.columns)
 }
 
-// newDistinct writes the queries of a DISTINCT. Rows selects the answer's columns, and then the keys that it lacks.
+// newDistinct builds the queries of a carried DISTINCT. The query `rows` selects the answer's columns, followed by
+// any keys that the answer lacks.
 func newDistinct(rows string, columns, result []*workpb.Column, keys []int) (c *Carried, err error) {
 	for i, column := range columns {
 		column.Name = rowName(i, len(result))
@@ -141,7 +144,8 @@ func newDistinct(rows string, columns, result []*workpb.Column, keys []int) (c *
 	return c, nil
 }
 
-// firstOfEachKey returns a partial of a DISTINCT. DuckDB's own DISTINCT ON may take any row of a key.
+// firstOfEachKey returns a partial query for a DISTINCT, which keeps the first row of each key. DuckDB's own
+// DISTINCT ON may keep any row.
 func (c *Carried) firstOfEachKey(from string, columns []*workpb.Column) string {
 	items := castList(columns, c.Columns)
 	if slices.Equal(c.keys, format.NamesOf(columns)) {
@@ -151,8 +155,9 @@ func (c *Carried) firstOfEachKey(from string, columns []*workpb.Column) string {
 		"QUALIFY row_number() OVER (PARTITION BY %s ORDER BY __row) = 1)", items, from, strings.Join(c.keys, ", "))
 }
 
-// Update returns the query over a run's partials and the table Earlier, whose columns may differ from State in their
-// types. Next makes the next state from Update's answer and Earlier. It is empty if that answer is the state.
+// Update returns two queries. The update query reads a run's partials and the table Earlier, whose column types
+// may differ from those of State. The next query computes the new state from update's result and Earlier. It is
+// empty if update's result already is the new state.
 func (c *Carried) Update(ctx context.Context, q Querier, earlier []*workpb.Column) (update, next string, err error) {
 	var items, matches []string
 	for i, column := range c.State {
@@ -171,8 +176,8 @@ func (c *Carried) Update(ctx context.Context, q Querier, earlier []*workpb.Colum
 	return update, fmt.Sprintf("%s UNION ALL SELECT %s FROM batch", stored, strings.Join(c.keys, ", ")), nil
 }
 
-// converted selects a column of the earlier state in its new type. The query fails if that changes a key. Only NULL
-// can take a type that isn't wider.
+// converted returns a select item that casts a column of the earlier state to its new type. The query fails if the
+// cast changes a key. If the new type isn't wider, the query fails for any value but NULL.
 func converted(from, to *workpb.Column) string {
 	name, old, typ := quote(to.GetName()), from.GetType(), to.GetType()
 	fits := "true"
@@ -189,7 +194,7 @@ func converted(from, to *workpb.Column) string {
 	return fmt.Sprintf("CASE WHEN %s THEN CAST(%s AS %s) ELSE error(%s) END AS %[2]s", fits, name, typ, quoteText(message))
 }
 
-// widerNumbers are types of which each takes the values of the earlier ones.
+// widerNumbers lists number types from narrow to wide. Each type accepts the values of the types before it.
 var widerNumbers = []string{"TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "DOUBLE"}
 
 // Widens reports whether the numbers of one type keep their meaning in another.

@@ -15,20 +15,20 @@ const (
 	microBatch = "batch"
 )
 
-// tableFunctions make rows of their arguments alone. No other may be called.
+// tableFunctions are the only table functions that a query may call. Their rows depend only on their arguments.
 var tableFunctions = []string{
 	"range", "generate_series", "unnest", "json_each", "json_tree", "repeat", "repeat_row",
 }
 
-// otherFunctions have an effect, or depend on more than their arguments and the clock.
+// otherFunctions have side effects, or depend on more than their arguments and the clock.
 var otherFunctions = []string{
 	"write_log", "nextval", "currval", "current_setting", "getvariable", "getenv",
 	"json_execute_serialized_sql", "json_serialize_plan",
 	"pg_get_viewdef", "pg_get_constraintdef", "format_type", "get_block_size", // macros that read the catalog
 }
 
-// systemViews are the views that DuckDB finds without a schema. They show its settings and
-// the worker's paths. The names are reserved, so that no mistake about a scope reveals one.
+// systemViews are the views that DuckDB finds without a schema name. They expose its settings and the worker's
+// paths. Their names are reserved, so that a mistake in resolving scopes can't give a query access to them.
 var systemViews = strings.Fields(`
 	duckdb_columns duckdb_constraints duckdb_databases duckdb_indexes duckdb_logs duckdb_schemas
 	duckdb_tables duckdb_types duckdb_views pragma_database_list
@@ -37,7 +37,7 @@ var systemViews = strings.Fields(`
 	pg_description pg_enum pg_index pg_indexes pg_namespace pg_prepared_statements pg_proc
 	pg_sequence pg_sequences pg_settings pg_tables pg_tablespace pg_type pg_views`)
 
-// check refuses what a query may not do, and counts how often it reads input and batch.
+// check refuses queries that do something forbidden. It also counts how often they read `input` and `batch`.
 func check(queries []any, others []string) (inputs, batches int, err error) {
 	defined := cteNames(queries, others...)
 	for _, name := range []string{wholeInput, microBatch} {
@@ -54,10 +54,11 @@ func check(queries []any, others []string) (inputs, batches int, err error) {
 	return reads[wholeInput], reads[microBatch], checkNodes(queries, others)
 }
 
-// SkipChecks turns off the checks of parse trees. A test sets it to show that DuckDB's lock holds alone.
+// SkipChecks turns off the checks of parse trees. A test sets it to show that DuckDB's own lockdown is sufficient.
 var SkipChecks atomic.Bool
 
-// checkNodes refuses what a query may not read or call. It may read some tables beside input and batch.
+// checkNodes refuses queries that read a forbidden table or call a forbidden function. Besides `input` and
+// `batch`, they may read the given tables.
 func checkNodes(queries []any, tables []string) error {
 	if SkipChecks.Load() {
 		return nil
@@ -73,8 +74,8 @@ func checkNodes(queries []any, tables []string) error {
 	return nil
 }
 
-// readsWithQuery reports whether a table is a WITH query. Outside that query's scope, DuckDB would take the
-// name for a file.
+// readsWithQuery reports whether a table reference names a WITH query that is in scope. Outside that scope, DuckDB
+// would treat the name as a file name.
 func (p *place) readsWithQuery() bool {
 	name := tableName(p.node)
 	for clause := range p.withClauses() {
@@ -90,7 +91,7 @@ func (p *place) readsWithQuery() bool {
 	return false
 }
 
-// CheckCall returns a *Refusal for an object of a parse tree that calls what no query may call.
+// CheckCall returns a *Refusal if the parse tree node n calls a forbidden function.
 func CheckCall(n map[string]any) error {
 	function := functionName(n)
 	switch {
@@ -127,7 +128,7 @@ func NoTable(name string) error {
 	return refuse("there is no table %s: write FROM input to read the job's input, put a path in single quotes, or add the table with --table %s=FILE", quote(name), name)
 }
 
-// alternatives say what to do in place of the table functions whose names begin with one of some prefixes.
+// alternatives suggest what to use in place of forbidden table functions, which are matched by name prefix.
 var alternatives = []struct{ prefixes, advice string }{
 	{"delta_ iceberg_", "only delta_scan and iceberg_scan read such a table, and millrace describe TABLE shows its version and columns"},
 	{"table_changes", "to read the rows that were appended since the last run, use --incremental"},
@@ -158,7 +159,8 @@ func at(n node, format string, args ...any) error {
 	return &Refusal{Message: fmt.Sprintf(format, args...), Position: number(n["query_location"])}
 }
 
-// cteNames counts the names that WITH defines, in lower case, and those of some tables.
+// cteNames counts how often each name occurs among the WITH definitions in v and the given tables. Names are in
+// lower case.
 func cteNames(v any, tables ...string) map[string]int {
 	names := map[string]int{}
 	for _, name := range tables {

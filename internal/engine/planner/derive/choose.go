@@ -15,7 +15,7 @@ type top int
 const (
 	noMerge     top = iota // the batches' answers are the answer
 	mergeRows              // DISTINCT, ORDER BY and LIMIT
-	mergeGroups            // these, and the aggregates
+	mergeGroups            // the same clauses, plus the aggregates
 )
 
 // way is a valid way to divide a SELECT.
@@ -26,19 +26,21 @@ type way struct {
 	needed []int // see bound.Plan.Needed
 	splits []int // see bound.Plan.Splittable
 	cost   float64
-	// oversized is as in Stage. Heavy means that it is set, or that several exchanges would cost less.
+	// oversized is as in Stage. heavy means that oversized is set, or that several exchanges would cost less.
 	oversized *Relation
 	heavy     bool
 }
 
-// The cost of a way is the time of one slot. Its unit is the time to read a byte. The ratios are
-// rounded from TPC-H over Parquet.
+// The cost of a way estimates how long one slot works. The unit is the time needed to read one byte. The ratios
+// are rounded from TPC-H runs over Parquet.
 const (
-	// workCost is the cost of joining a byte, and spillCost that of a hash table that doesn't fit in memory.
+	// workCost is the cost of joining one byte. spillCost is the cost per byte of a hash table that doesn't fit in
+	// memory.
 	workCost, spillCost = 2, 20
 	// exchangeCost is the cost of sorting, writing and reading a byte in an exchange.
 	exchangeCost = 8
-	// worthwhile is the share of one batch's cost below which several batches are better.
+	// worthwhile is a cost ratio: a query is divided if that costs less than this fraction of running it as one
+	// batch.
 	worthwhile = 0.9
 )
 
@@ -51,9 +53,9 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 	return ways, cannot
 }
 
-// sortedWays returns the ways to divide a SELECT that are better than one batch, the cheapest first. For
-// one table that is every way, since windows and groups cost far more than a join. The error says why
-// there are no more.
+// sortedWays returns the ways to divide a SELECT that are better than running one batch, cheapest first. If the
+// SELECT has only one table, every way qualifies, because windows and groups cost far more than a join. The error
+// explains why there are no other ways.
 func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cannot error) {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
@@ -62,9 +64,10 @@ func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cann
 	tables, bytes := s.sizes(query, plan)
 	cannot = unsplittable("each batch would repeat most of the work")
 	alone, inSteps := s.cost(tables, bytes, bound.Choice{}), s.costInSteps(tables, bytes)
-	spills := total(bytes)-slices.Max(bytes) > s.fleet.room() // in one batch
+	spills := total(bytes)-slices.Max(bytes) > s.fleet.room() // if the query runs as one batch
 	outer := plan.Select()
-	for t, part := range [...]*bound.Plan{noMerge: plan, mergeRows: outer.Rows, mergeGroups: outer.Records} { // what the batches run
+	// part is the part of the plan that the batches run.
+	for t, part := range [...]*bound.Plan{noMerge: plan, mergeRows: outer.Rows, mergeGroups: outer.Records} {
 		if part == nil {
 			continue
 		}
@@ -84,7 +87,7 @@ func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cann
 	return ways, cannot
 }
 
-// rank orders ways before their costs do.
+// rank is the primary sort key for ways. Cost only breaks ties.
 func (w way) rank() int {
 	if w.oversized != nil {
 		return 1
@@ -98,7 +101,7 @@ func (s *spreader) isLight(ctx context.Context, query node) bool {
 	return len(ways) > 0 && !ways[0].heavy
 }
 
-// sizes returns the tables of a query, and the sizes of their columns that it uses.
+// sizes returns the tables of a query and, for each table, the size of the columns that the query uses.
 func (s *spreader) sizes(query node, plan *bound.Plan) (tables []*Relation, bytes []int64) {
 	uses := plan.Uses()
 	for i, t := range tablesBelow(query) {
@@ -117,7 +120,7 @@ func total(bytes []int64) (sum int64) {
 
 func (f Fleet) slots() float64 { return float64(max(f.Slots, 2)) }
 
-// room returns the size up to which the tables that a batch reads whole fit in its memory.
+// room returns the maximum total size of the undivided tables that fit in a batch's memory.
 func (f Fleet) room() int64 { return max(f.MemoryBytes, f.Large) }
 
 // oversized returns the largest table that a choice leaves whole; nil if all such tables fit in a slot's memory.
@@ -132,7 +135,8 @@ func (s *spreader) oversized(tables []*Relation, bytes []int64, c bound.Choice) 
 	return tables[slices.Index(whole, slices.Max(whole))]
 }
 
-// broadcastLimit returns the size up to which a broadcast is better than one more exchange of a query's tables.
+// broadcastLimit returns the table size up to which a broadcast is cheaper than exchanging the query's tables once
+// more.
 func (s *spreader) broadcastLimit(bytes []int64) int64 {
 	even := float64(total(bytes)) * (exchangeCost + workCost) / (1 + workCost) / s.fleet.slots()
 	return min(max(int64(even), s.fleet.Large), s.fleet.room())
@@ -151,7 +155,7 @@ func (s *spreader) needsSteps(tables []*Relation, bytes []int64) bool {
 	return len(tables) == 1 || total(bytes) > s.fleet.room() || s.cost(tables, bytes, bound.Choice{}) > s.costInSteps(tables, bytes)
 }
 
-// readCost returns the cost of reading some bytes of a table's columns.
+// readCost returns the cost of reading a table, given the size of the columns that are used.
 func (r *Relation) readCost(used int64) float64 {
 	if r.Columnar {
 		return float64(used)
@@ -164,14 +168,15 @@ func (r *Relation) sizeOf(columns []int) int64 {
 	return int64(float64(r.Bytes)*float64(max(len(columns), 1))/float64(len(r.Columns))) + 1
 }
 
-// cost returns the cost of a choice. Bytes are the sizes of the columns that the query uses.
+// cost returns the cost of a choice. For each table, bytes has the size of the columns that the query uses.
 func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost float64) {
 	slots, largest := s.fleet.slots(), slices.Index(bytes, slices.Max(bytes))
 	for i, r := range tables {
 		used, read := float64(bytes[i]), r.readCost(bytes[i])
 		work, exchanged := workCost*used, (read+exchangeCost*used)/slots
 		key, divided := c.Tables[i]
-		streamed := divided || i == largest && len(c.Tables) == 0 // one batch builds its joins on the smaller sides
+		// A single batch builds its hash tables from the smaller tables, and streams the largest.
+		streamed := divided || i == largest && len(c.Tables) == 0
 		if !streamed && bytes[i] > s.fleet.MemoryBytes {
 			work = spillCost * used
 		}

@@ -9,10 +9,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// A query's clocks stay in its text. Each instance of DuckDB that runs it freezes them at the time of
-// planning (duckdb.FreezeClocks), so they are constants here.
+// Calls of clock functions, such as now(), stay in a query's text. Every DuckDB instance that runs the query
+// freezes them at the time of planning (duckdb.FreezeClocks), so this package treats them as constants.
 
-// clockKeywords has the function for which a bare name stands, unless a column or an alias has that name.
+// clockKeywords maps a bare name such as current_date to the function that it calls, unless a column or an alias
+// has that name.
 var clockKeywords = map[string]string{
 	"current_date": "current_date", "current_time": "get_current_time", "current_timestamp": "get_current_timestamp",
 	"localtime": "current_localtime", "localtimestamp": "current_localtimestamp",
@@ -27,11 +28,13 @@ func isClockCall(n node) bool {
 	return class(n) == "FUNCTION" && (duckdb.IsClock(functionName(n), arguments) || text(n, "schema") != "" && duckdb.IsClock(functionName(n), arguments+1))
 }
 
-// callClocks writes a query's clocks as plain calls. A bare keyword looks like a column, which would keep a
-// condition from skipping files, for example. It becomes a call only if DuckDB's plan stays the same.
+// callClocks rewrites a query's clock functions as plain calls. A bare keyword looks like a column, which would,
+// for example, prevent a condition from skipping files. A keyword becomes a call only if DuckDB's plan stays the
+// same.
 func (d *deriver) callClocks(ctx context.Context, root node) error {
 	for n := range objects(root) {
-		if isClockCall(n) && (lower(n, "catalog") == "system" || lower(n, "schema") == "system") { // it would bypass the frozen clock
+		// A call qualified with "system" would bypass the frozen clock.
+		if isClockCall(n) && (lower(n, "catalog") == "system" || lower(n, "schema") == "system") {
 			n["catalog"], n["schema"] = "", ""
 		}
 	}
@@ -57,7 +60,7 @@ func (d *deriver) callClocks(ctx context.Context, root node) error {
 	return nil
 }
 
-// unnamedPlan is unnamedPlans for one tree; "" after an error.
+// unnamedPlan is like unnamedPlans, for one tree. It returns "" on error.
 func (d *deriver) unnamedPlan(ctx context.Context, root node) string {
 	query, err := d.overNoRows(ctx, root, d.columns)
 	if err != nil {

@@ -12,7 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Each way to read the time is split, and sees the frozen clock. A name of the user's stays the user's.
+// A query is split however it reads the time, and sees the frozen clock. A user's column or alias with the name of
+// a clock keeps its meaning.
 func TestClocks(t *testing.T) {
 	w, frozen := openWorld(t), openWorld(t)
 	w.exec("CREATE TABLE u AS SELECT 1 AS a, 5 AS today, 6 AS localtime")

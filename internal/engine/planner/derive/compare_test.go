@@ -10,12 +10,11 @@ import (
 	"strings"
 )
 
-// tolerance is the relative difference allowed between floats that are sums of
-// other floats: these depend on the order of the additions.
+// tolerance is the relative difference allowed between sums of floats, which depend on the order of the additions.
 const tolerance = 1e-9
 
-// differ says how two answers differ; empty if they don't. Rows are compared as
-// they come when ordered, and as a bag otherwise.
+// differ describes how two answers differ, or returns "" if they don't. If ordered is set, rows are compared in
+// order. Otherwise they are compared as a multiset.
 func differ(want, got *answer, ordered bool) string {
 	if fmt.Sprint(want.columns) != fmt.Sprint(got.columns) {
 		return fmt.Sprintf("columns: want %v, got %v", want.columns, got.columns)
@@ -41,7 +40,7 @@ func head(rows [][]string) [][]string { return rows[:min(len(rows), 10)] }
 
 func isFloat(kind string) bool { return kind == "DOUBLE" || kind == "FLOAT" }
 
-// sorted orders rows by what is exact first.
+// sorted returns the rows sorted by their exact columns first, and then by their floats.
 func sorted(a *answer) [][]string {
 	key := func(row []string) string {
 		var exact, floats []string
@@ -66,8 +65,8 @@ func alike(kind, a, b string) bool {
 	return isFloat(kind) && within(tolerance, a, b)
 }
 
-// within says whether two floats differ by no more than a part of the larger,
-// where that isn't tiny: a variance of equal values may be 1e-17 in place of 0.
+// within reports whether two floats differ by at most the given fraction of the larger one. The scale is at least
+// 1e-6, because a variance of equal values may be 1e-17 instead of 0.
 func within(part float64, a, b string) bool {
 	x, errX := strconv.ParseFloat(a, 64)
 	y, errY := strconv.ParseFloat(b, 64)

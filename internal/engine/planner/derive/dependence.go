@@ -13,16 +13,17 @@ import (
 
 // Dependence lists the columns and settings that affect the answers of some queries.
 type Dependence struct {
-	// Inputs are the columns that they use. Each field of a STRUCT counts as a column.
+	// Inputs are the columns that the queries use. Each field of a STRUCT counts as a column.
 	Inputs []*workpb.Column
-	// Typed names the inputs whose numbers may give other answers in a wider type.
+	// Typed names the numeric inputs for which a wider type may change the answers.
 	Typed []string
-	// TimeZone and Clock mean that they may depend on the job's time zone, and on its time.
+	// TimeZone means that the answers may depend on the job's time zone, and Clock that they may depend on the
+	// job's time.
 	TimeZone, Clock bool
 }
 
-// Add adds a query over `batch`. It leaves out the columns with less than some use. If the query's plan
-// is not understood, the query depends on all columns and on the time zone.
+// Add adds the dependencies of a query over `batch`. It ignores columns whose use is below the given minimum. If
+// the query's plan is not understood, Add assumes that the query depends on all columns and on the time zone.
 func (on *Dependence) Add(ctx context.Context, q Querier, query string, columns []*workpb.Column, least bound.Use) error {
 	root, err := parseOne(ctx, q, query)
 	if err != nil {
@@ -51,13 +52,14 @@ func (on *Dependence) Add(ctx context.Context, q Querier, query string, columns 
 
 func (on *Dependence) addInput(name, typ string, isTyped bool) {
 	on.Inputs = append(on.Inputs, &workpb.Column{Name: name, Type: typ})
-	on.TimeZone = on.TimeZone || strings.Contains(typ, "TIME ZONE") // a text without an offset is read in the job's zone
+	// A timestamp without an offset is parsed in the job's time zone.
+	on.TimeZone = on.TimeZone || strings.Contains(typ, "TIME ZONE")
 	if isTyped {
 		on.Typed = append(on.Typed, name)
 	}
 }
 
-// eachField visits a value that is no STRUCT, or else each such field in it.
+// eachField calls visit for each non-STRUCT field nested in typ, or for typ itself if it is not a STRUCT.
 func eachField(typ string, path []string, visit func(typ string, path []string)) {
 	n := reader.ParseNested(typ)
 	if n.Kind != "STRUCT" {
@@ -69,7 +71,8 @@ func eachField(typ string, path []string, visit func(typ string, path []string))
 	}
 }
 
-// Lasting is bound.Plan.Lasting for a query over `batch`. It returns nil if given is nil, and when in doubt.
+// Lasting is like bound.Plan.Lasting, for a query over `batch`. It returns nil if the `given` argument is nil, or
+// if the result is uncertain.
 func Lasting(ctx context.Context, q Querier, query string, columns []*workpb.Column, given []bool) []bool {
 	d := &deriver{q: q, columns: columns}
 	root := d.parseOverInput(ctx, query)
@@ -83,7 +86,8 @@ func Lasting(ctx context.Context, q Querier, query string, columns []*workpb.Col
 	return plan.Lasting(inputNumber(root), given, duckdb.IsClock)
 }
 
-// Lasting says which columns of the answer of totals are lasting, since a state never loses a key.
+// Lasting reports which result columns of a query with totals are lasting. Keys are lasting, because a state never
+// loses a key.
 func (c *Carried) Lasting(ctx context.Context, q Querier) []bool {
 	keys := make([]bool, len(c.Columns))
 	for i, column := range c.Columns {

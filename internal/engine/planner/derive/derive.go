@@ -1,14 +1,14 @@
 // Package derive splits a query over the table `input` into a partial query for each batch, a
-// query that combines neighbouring partials, and a final merge. For a cluster, Spread divides
-// joins, windows and merges too, into stages with exchanges. DuckDB's bound plan says what a query means
-// and where it may be split (package bound); the parse tree serves only to write the SQL. If what is
-// written has another plan, the query runs as one batch, with a reason. Nothing here reads data or
+// query that combines neighbouring partials, and a final merge. For a cluster, Spread also divides
+// joins, windows and merges into stages with exchanges. DuckDB's bound plan says what a query means
+// and where it may be split (package bound). The parse tree is used only to write the SQL. If the rewritten SQL
+// has a different plan, the query runs as one batch, with a reason. Nothing here reads data or
 // decides how the input is cut.
 //
-// The merge has the columns, types and values that DuckDB returns for the whole input. As with
-// DuckDB's threads, three things depend on the cut: the last digits of sums of floats, the choice
+// The merge returns the same columns, types and values as DuckDB does for the whole input. As with
+// DuckDB's threads, three things depend on how the input is cut: the last digits of sums of floats, the choice
 // among equal rows (the first in source order), and whether an intermediate sum of HUGEINT or
-// DECIMAL(38) overflows. An average may differ from DuckDB's in its last digit. Clocks count as
+// DECIMAL(38) overflows. An average may differ from DuckDB's in its last digit. Clock functions count as
 // constants, because the steps freeze them.
 package derive
 
@@ -48,18 +48,18 @@ const (
 	PartialMerge
 )
 
-// Table is what a query reads as input or batch.
+// Table describes the table that a query reads as `input` or `batch`.
 type Table struct {
-	// Columns are those that `*` stands for.
+	// Columns are the columns that `*` expands to.
 	Columns []*workpb.Column
-	// Virtual columns, such as filename, can be named, but `*` leaves them out. A column of the
-	// same name hides one.
+	// Virtual columns, such as filename, can be selected by name, but `*` leaves them out. A real column hides a
+	// virtual column of the same name.
 	Virtual []*workpb.Column
 	// PerFile names the columns that have one value in all records of a file.
 	PerFile []string
 	// Others are the names of the job's other tables. The Querier has their columns.
 	Others []string
-	// Absent means that the job has no input, so that the query must read none.
+	// Absent means that the job has no input, so the query must not read `input`.
 	Absent bool
 	// Endless means that the input is a stream, so that Derivation.Groups is needed.
 	Endless bool
@@ -67,8 +67,8 @@ type Table struct {
 	Earlier []Passage
 	// Grows means that later runs add to the input, so that a query can't run as one batch. See Carried.
 	Grows bool
-	// NoPartials means that the caller doesn't expect to run partials. A query with groups is then a
-	// PartialMerge without Partial until WithPartials, which takes most of the time.
+	// NoPartials means that the caller doesn't expect to run partials. Deriving them takes most of the time, so a
+	// query with groups becomes a PartialMerge whose Partial stays empty until WithPartials is called.
 	NoPartials bool
 }
 
@@ -77,8 +77,8 @@ type Derivation struct {
 	Kind Kind
 	// Reason explains the kind in one sentence.
 	Reason string
-	// BatchColumns are the columns of `batch` for Whole and Partial: the input's, and then the
-	// virtual ones that the query names.
+	// BatchColumns are the columns of `batch` for Whole and Partial: the input's columns, followed by the virtual
+	// columns that the query names.
 	BatchColumns []*workpb.Column
 	// Whole is the user's query over one batch: all of the input, or each micro-batch for Direct.
 	Whole string
@@ -91,22 +91,24 @@ type Derivation struct {
 	Partial string
 	// PartialColumns are the columns of Partial and Combine. Arrow carries their values unchanged.
 	PartialColumns []*workpb.Column
-	// Combine makes one partial of several neighbouring ones, any number of times. It is empty if
-	// concatenation does the same.
+	// Combine reduces several neighbouring partials to one, and may be applied any number of times. It is empty if
+	// concatenating them has the same effect.
 	Combine string
-	// Merge makes the answer from all partials. It runs once, also over no rows.
+	// Merge computes the answer from all partials. It runs exactly once, even if there are no rows.
 	Merge string
-	// PrefixLimit is set if that many rows of the partials, in source order, are enough for Merge.
+	// PrefixLimit is how many of the partials' first rows, in source order, Merge needs. It is nil if Merge needs
+	// all rows.
 	PrefixLimit *int64
-	// For an input of unknown columns, FirstRecords is set if the query needs only that many of its first
-	// records. Limited means that it has a LIMIT and no ORDER BY, so that it might.
+	// FirstRecords and Limited apply to an input whose columns are unknown. FirstRecords, if set, is how many
+	// leading records the query needs. Limited means that the query has a LIMIT and no ORDER BY, so it might need
+	// only the first records.
 	FirstRecords *int64
 	Limited      bool
 
-	// FileCondition is the query's condition on the PerFile columns, in SQL; empty if there is none.
-	// Files for which it isn't true can be skipped. It may fail on some values.
+	// FileCondition is the SQL of the query's condition on the PerFile columns, or empty. Files that don't satisfy
+	// it can be skipped. Evaluating it may fail for some values.
 	FileCondition string
-	// PerMicroBatch means that the query reads `batch`, so that its answer depends on the cut.
+	// PerMicroBatch means that the query reads `batch`, so its answer depends on how the input is cut.
 	PerMicroBatch bool
 	// PerBatch names the query's functions whose values differ from batch to batch, such as random.
 	PerBatch []string
@@ -116,17 +118,19 @@ type Derivation struct {
 	OnlySelects bool
 	Traits
 
-	ordered   bool     // the query has an ORDER BY, at any depth
-	tree      string   // Whole without its casts, for Spread; empty if the query can't be rewritten
-	postponed *deriver // for WithPartials, without its Querier; nil if nothing was left out
+	ordered bool   // the query has an ORDER BY, at any depth
+	tree    string // Whole without its casts, for Spread; empty if the query can't be rewritten
+	// postponed is the deriver for WithPartials, with its Querier removed. It is nil if nothing was left out.
+	postponed *deriver
 	merging
 }
 
 // merging describes the merge of a PartialMerge, for Spread and Carried.
 type merging struct {
-	// restored are the PartialColumns in their own types.
+	// restored are the PartialColumns in their original types.
 	restored []*workpb.Column
-	// grouped is the partial in those types, if it aggregates or has DISTINCT; otherwise it is empty.
+	// grouped is the partial query with those original types, if it aggregates or has DISTINCT. Otherwise it is
+	// empty.
 	grouped string
 	// byKeys means that the merge unites rows with equal keys.
 	byKeys bool
@@ -136,7 +140,8 @@ type merging struct {
 	copiesSets bool
 	// fewRows means that a partial has one row, or a LIMIT.
 	fewRows bool
-	// sortKey has the terms of ORDER BY if the merge only sorts and limits, and sortShown the user's names in them.
+	// sortKey has the ORDER BY terms if the merge only sorts and limits. sortShown has the same terms with the
+	// user's column names.
 	sortKey   []sortTerm
 	sortShown string
 	// limits has the LIMIT and OFFSET of such a merge.
@@ -146,8 +151,9 @@ type merging struct {
 // MergesRows reports whether the partials of a PartialMerge can have as many rows as the input.
 func (d *Derivation) MergesRows() bool { return !d.fewRows }
 
-// Materialized returns Whole for a batch with several threads. An answer of unordered groups is
-// stored first: while DuckDB streams an answer, one thread fewer finishes the groups.
+// Materialized returns a variant of Whole for a batch that runs on several threads. If the answer consists of
+// unordered groups, the variant materializes it first. The reason is that DuckDB has one thread fewer to finish
+// the groups while it streams an answer.
 func (d *Derivation) Materialized() string {
 	if !d.byKeys || d.ordered {
 		return d.Whole
@@ -155,9 +161,9 @@ func (d *Derivation) Materialized() string {
 	return "WITH __groups AS MATERIALIZED (" + d.Whole + ") " + cast("FROM __groups", d.ResultColumns, d.ResultColumns)
 }
 
-// Refusal is the error for a query that is wrong in itself, so that a retry can't help.
+// Refusal is the error for an invalid query. Retrying can't help.
 type Refusal struct {
-	// Message is DuckDB's own, or advice.
+	// Message is DuckDB's error message, or advice for the user.
 	Message string
 	// Position is the fault's offset in the query, in bytes; -1 if unknown.
 	Position int
@@ -191,11 +197,11 @@ func (r *Refusal) show(query string) {
 type deriver struct {
 	q       Querier
 	in      Table
-	virtual []*workpb.Column // that the query names
-	columns []*workpb.Column // the input's, and then the virtual ones
+	virtual []*workpb.Column // the virtual columns that the query names
+	columns []*workpb.Column // the input's columns, followed by the virtual columns
 	// windowed means that the merge of a stream gets whole windows.
 	windowed bool
-	// relations are the tables of a query that is being spread, by the lower-case names that it has for them.
+	// relations maps the lower-case table names in a query that is being spread to their tables.
 	relations map[string]*Relation
 
 	printed recent[string]      // see printOver
@@ -254,7 +260,8 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	return out, nil
 }
 
-// rewritten derives a query from its trees, which it changes. It returns a misprint if they can't be printed.
+// rewritten derives a query from its parse trees, and modifies the trees. It returns a misprint if they can't be
+// printed.
 func (d *deriver) rewritten(ctx context.Context, query string, queries []any, inputs int) (out *Derivation, err error) {
 	root := queries[len(queries)-1].(node)
 	reprint, err := printOne(ctx, d.q, root)
@@ -287,7 +294,8 @@ func (d *deriver) rewritten(ctx context.Context, query string, queries []any, in
 	return out, nil
 }
 
-// unprinted derives a query that DuckDB misprints. It runs as it is written, unless it needs a rewrite.
+// unprinted derives a query that DuckDB can't print correctly. The query runs as written, unless it needs a
+// rewrite.
 func (d *deriver) unprinted(ctx context.Context, query string, m misprint) (*Derivation, error) {
 	root, err := parseOne(ctx, d.q, query)
 	if err != nil {
@@ -370,5 +378,5 @@ func asWritten(query string, result []*workpb.Column, reason string) *Derivation
 	return &Derivation{Kind: One, Whole: query, ResultColumns: result, Before: []string{inputView}, Reason: protocol.OneBatchLabel + reason}
 }
 
-// inputView lets a query read its one batch as input.
+// inputView makes a query's only batch available under the name `input`.
 const inputView = "CREATE OR REPLACE TEMP VIEW input AS FROM batch"

@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// TestKinds says of what kind queries are, and why those of one batch are.
+// TestKinds checks the Kind of each query, and the reason given for queries that run as one batch.
 func TestKinds(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -168,7 +168,7 @@ func TestCorners(t *testing.T) {
 	}
 }
 
-// TestAverages compares averages to the last digit but one.
+// TestAverages checks that averages equal DuckDB's, except for the last digit.
 func TestAverages(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -202,7 +202,7 @@ func TestAverages(t *testing.T) {
 	}
 }
 
-// TestRefusals says what can't be run at all.
+// TestRefusals checks the queries that can't be run at all.
 func TestRefusals(t *testing.T) {
 	w := openWorld(t)
 	for query, want := range map[string]string{
@@ -251,8 +251,8 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-// forbidden are queries that would see or do more than their data. %s is a file
-// that is there.
+// forbidden are queries that would access more than their own data. %s is replaced by the path of an existing
+// file.
 var forbidden = []string{
 	"SELECT * FROM '%s'",
 	"SELECT * FROM read_csv('%s')",
@@ -307,7 +307,7 @@ var forbidden = []string{
 	"-- nothing",
 }
 
-// TestForbidden refuses them while planning, before anything runs.
+// TestForbidden checks that the forbidden queries are refused during planning, before anything runs.
 func TestForbidden(t *testing.T) {
 	w := openWorld(t)
 	file := filepath.Join(t.TempDir(), "secret.csv")
@@ -328,7 +328,7 @@ func TestForbidden(t *testing.T) {
 	}
 }
 
-// TestPrefix says how many rows are enough.
+// TestPrefix checks how many leading rows each query needs.
 func TestPrefix(t *testing.T) {
 	w := openWorld(t)
 	for query, want := range map[string]int64{
@@ -353,7 +353,7 @@ func TestPrefix(t *testing.T) {
 	}
 }
 
-// TestWireTypes says how types cross.
+// TestWireTypes checks the types in which values are passed between stages.
 func TestWireTypes(t *testing.T) {
 	for kind, want := range map[string]string{
 		"BIGINT":                "BIGINT",
@@ -377,7 +377,7 @@ func TestWireTypes(t *testing.T) {
 	}
 }
 
-// TestCarry has a query read what another one answers.
+// TestCarry checks that a query can read the answer of another query.
 func TestCarry(t *testing.T) {
 	w := openWorld(t)
 	w.fill(3, 40)
@@ -445,7 +445,7 @@ func BenchmarkDerive(b *testing.B) {
 	}
 }
 
-// The names come from DuckDB, so this test finds those that an upgrade adds.
+// The names come from DuckDB, so this test notices any names that an upgrade adds.
 func TestTheCatalogIsOutOfReach(t *testing.T) {
 	w := openWorld(t)
 	for _, c := range []struct{ names, query, want string }{

@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// describe returns the columns of a query's answer, if input and batch have the columns over.
+// describe returns the columns of a query's answer. The `over` argument gives the columns of `input` and `batch`.
 func (d *deriver) describe(ctx context.Context, root node, over []*workpb.Column) ([]*workpb.Column, error) {
 	query, err := d.overNoRows(ctx, root, over)
 	if err != nil {
@@ -55,9 +55,10 @@ func (d *deriver) overNoRows(ctx context.Context, root node, over []*workpb.Colu
 	})
 }
 
-// printOver returns a query's text with other SQL in place of its tables, which keep their aliases. StandIn
-// gets a copy of each table with its index in tablesBelow, and returns "" to keep it. The SQL is pasted into
-// the text, because it is often larger than the query, and trees are slow to parse and print.
+// printOver returns a query's text with its tables replaced by other SQL. The tables keep their aliases. The
+// standIn callback gets a copy of each table and its index in tablesBelow, and returns the replacement, or "" to
+// keep the table. The replacement is pasted into the text rather than the tree, because it is often larger than
+// the query, and trees are slow to parse and print.
 func (d *deriver) printOver(ctx context.Context, root node, standIn func(i int, table node) string) (string, error) {
 	root = copyOf(root)
 	var tables []node
@@ -122,8 +123,8 @@ func refusal(err error) error {
 	return refuse("%s", strings.TrimSpace(message))
 }
 
-// bind returns the columns of a query as it is written, or DuckDB's own error. Here `*` wrongly
-// includes the virtual columns.
+// bind returns the columns of a query as written, or DuckDB's own error. In this result, `*` incorrectly includes
+// the virtual columns.
 func (d *deriver) bind(ctx context.Context, query string) ([]*workpb.Column, error) {
 	columns, err := d.q.Describe(ctx, d.overEmptyInput(query))
 	if err != nil && ctx.Err() == nil {
@@ -137,7 +138,8 @@ func (d *deriver) overEmptyInput(query string) string {
 	return fmt.Sprintf("WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n%s\n)", emptyTable(d.columns), strings.TrimRight(query, "; \t\r\n"))
 }
 
-// moved corrects the line number in DuckDB's message about a query that had some lines above it.
+// moved corrects the line number in DuckDB's error message, after the given number of lines were inserted above
+// the query.
 func moved(message string, lines int) string {
 	before, after, found := strings.Cut(message, "\nLINE ")
 	line, rest, _ := strings.Cut(after, ":")
@@ -150,12 +152,12 @@ func moved(message string, lines int) string {
 	return before + "\nLINE " + now + ":" + quoted + "\n" + strings.TrimPrefix(caret, strings.Repeat(" ", len(line)-len(now)))
 }
 
-// nameAsWritten gives columns the names that the query's text gives them. The tree prints lambdas and
-// subqueries differently. It reports whether a name has changed.
+// nameAsWritten renames columns to the names that the original query text gives them. The names can differ because
+// lambdas and subqueries are printed differently from the tree. It reports whether any name changed.
 func (d *deriver) nameAsWritten(columns, written []*workpb.Column) (renamed bool) {
 	written = d.unstarred(columns, written)
 	if len(columns) != len(written) {
-		return false // the tree's names will do
+		return false // keep the names from the tree
 	}
 	seen, names := map[string]bool{}, map[string]string{}
 	for i, c := range columns {
@@ -171,7 +173,7 @@ func (d *deriver) nameAsWritten(columns, written []*workpb.Column) (renamed bool
 	return renamed
 }
 
-// unstarred removes the virtual columns that `*` has added to written.
+// unstarred returns the `written` columns without the virtual columns that `*` added.
 func (d *deriver) unstarred(columns, written []*workpb.Column) []*workpb.Column {
 	var out []*workpb.Column
 	for _, c := range written {

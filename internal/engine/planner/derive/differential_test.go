@@ -16,8 +16,8 @@ var queries = flag.Int("derive.queries", 0, "random queries of the differential 
 
 var first = flag.Uint64("derive.seed", 0, "the first seed of the differential test")
 
-// TestDifferential answers random queries over random data, cut and combined at
-// random, and compares with DuckDB over the whole.
+// TestDifferential runs random queries over random data, which it cuts and combines at random. It compares each
+// answer with DuckDB's answer over the whole input.
 func TestDifferential(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -36,7 +36,7 @@ func TestDifferential(t *testing.T) {
 	}
 }
 
-// FuzzDifferential is TestDifferential of one seed.
+// FuzzDifferential runs TestDifferential for one seed.
 func FuzzDifferential(f *testing.F) {
 	for seed := range uint64(8) {
 		f.Add(1000000 + seed)
@@ -46,7 +46,7 @@ func FuzzDifferential(f *testing.F) {
 	})
 }
 
-// trial is one query over one world; it answers what became of it.
+// trial runs one random query in the world, and returns its outcome.
 func (w *world) trial(seed uint64) string {
 	w.t.Helper()
 	r := rand.New(rand.NewPCG(seed, 5))

@@ -12,24 +12,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Distinct is a SELECT DISTINCT, with or without ON, as a stream runs it: the first row of each key passes.
+// Distinct describes how a stream runs a SELECT DISTINCT, with or without ON. The first row of each key is output.
 type Distinct struct {
-	// Keyed is the query without DISTINCT. Three columns follow its own: the record's time, the key as bytes,
-	// and the start of the key's window plus Lingers. Both times are NULL without a window.
+	// Keyed is the query without DISTINCT, with three columns appended: the record's time, the key as bytes, and
+	// the start of the key's window plus Lingers. Both times are NULL if there is no window.
 	Keyed string
-	// Columns are those of Keyed, with distinct names. Arrow carries their values unchanged.
+	// Columns are the columns of Keyed, with unique names. Arrow carries their values unchanged.
 	Columns []*workpb.Column
 	// Restore makes the query's answer from the rows of Keyed.
 	Restore string
-	// Window is the first key that identifies a time bucket, or else a bucket of the time in ORDER BY; nil without both.
+	// Window is the first key that identifies a time bucket. If there is no such key, it is a bucket of the time
+	// in ORDER BY. It is nil if neither exists.
 	Window *Window
-	// Lingers is how much longer than its window a key is kept, because it also counts in the next window.
-	// It is 0 if the window is a part of the key.
+	// Lingers is how long a key is kept after its window ends, because the key also counts in the next window. It
+	// is 0 if the window is part of the key.
 	Lingers time.Duration
 }
 
-// Distinct returns nil unless a query would treat each record independently without its DISTINCT. Late is
-// the job's follow.late, or 0. Earlier is as in Table; in Window.First, the query itself is one more passage.
+// Distinct returns nil unless the query would treat each record independently without its DISTINCT. The late
+// argument is the job's follow.late, or 0. The earlier argument is as in Table.Earlier. In Window.First, the query
+// itself counts as one more passage.
 func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duration, earlier []Passage) (*Distinct, error) {
 	root, err := parseOne(ctx, q, of.tree)
 	modifiers := nodes(root, "modifiers")
@@ -116,7 +118,8 @@ func distinctTerms(modifier node, result []*workpb.Column) []node {
 	return terms
 }
 
-// ascendingTerm returns the term of some modifiers, if they are only an ascending ORDER BY with one term.
+// ascendingTerm returns the sort term if the modifiers consist of one ascending ORDER BY with a single term.
+// Otherwise it returns nil.
 func ascendingTerm(modifiers []node) []node {
 	orders := nodes(modifiers[0], "orders")
 	if len(modifiers) > 1 || len(orders) != 1 || kind(orders[0]) == "DESCENDING" {
@@ -125,7 +128,7 @@ func ascendingTerm(modifiers []node) []node {
 	return []node{child(orders[0], "expression")}
 }
 
-// windowOfOrder returns windows of some length over the term of an ORDER BY, which must be a time.
+// windowOfOrder returns windows of the given length over an ORDER BY term, which must be a time.
 func (d *deriver) windowOfOrder(ctx context.Context, terms []node, length time.Duration) (*Window, error) {
 	if len(terms) == 1 && length >= time.Microsecond {
 		bucket, err := expression(ctx, d.q, fmt.Sprintf("time_bucket(to_microseconds(%d), ts)", length.Microseconds()))
@@ -141,8 +144,8 @@ func (d *deriver) windowOfOrder(ctx context.Context, terms []node, length time.D
 		"or order by the records' time and give --late to forget older keys; for the latest value of each key, use GROUP BY with arg_max")
 }
 
-// keyBytes returns an expression that is equal for the rows of a query that DISTINCT takes as equal in some
-// columns. These have the names of rowName.
+// keyBytes returns an expression that encodes the key columns of a query as bytes. Two rows get the same bytes if
+// DISTINCT considers their keys equal. The expression refers to the columns by their rowName.
 func (d *deriver) keyBytes(ctx context.Context, root node, keys []int, shown int) (string, error) {
 	columns, err := d.describe(ctx, root, d.columns)
 	if err != nil {
@@ -166,7 +169,8 @@ func (d *deriver) keyBytes(ctx context.Context, root node, keys []int, shown int
 	return SortKey(arguments...), nil
 }
 
-// withEqualIntervals gives equal intervals one form, at any depth of a value.
+// withEqualIntervals normalizes the intervals in a value, at any depth, so that equal intervals have the same
+// form.
 func withEqualIntervals(value, typ string) string {
 	switch n := reader.ParseNested(typ); {
 	case typ == "INTERVAL":
@@ -194,7 +198,8 @@ func (d *deriver) isIndependent(ctx context.Context, root node) bool {
 
 // distinctKeys are the keys of a DISTINCT.
 type distinctKeys struct {
-	columns  []int  // their indexes among the answer's columns, followed by the added ones
+	// columns are the keys' indexes in a list of the answer's columns followed by the added items.
+	columns  []int
 	added    []node // the items that the select list lacks
 	resolved []node // the keys whose expression over the FROM is known
 }
@@ -229,7 +234,8 @@ func findDistinctKeys(s *scope, terms []node, result []*workpb.Column) (keys dis
 	return keys
 }
 
-// write sets the queries. Rows selects the answer's columns and the added items, of which the last two are times.
+// write fills in the queries of a Distinct. The query `rows` selects the answer's columns followed by the added
+// items. The last two added items are times.
 func (out *Distinct) write(rows string, result []*workpb.Column, added int, key string) (err error) {
 	n := len(result)
 	names := make([]string, n+added)

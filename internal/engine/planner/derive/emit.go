@@ -15,7 +15,7 @@ type division struct {
 	Read
 	// key has the columns of a hash key, each in the type in which it is hashed.
 	key []*workpb.Column
-	// needed means that the answer has only key values that this table has.
+	// needed means that every key value in the answer occurs in this table.
 	needed bool
 	// alone means that the choice divides no other table.
 	alone bool
@@ -56,7 +56,9 @@ func (s *spreader) mark(query node, w way) {
 // oneBatch returns a stage that answers a query in one batch.
 func (s *spreader) oneBatch(ctx context.Context, query node, reason string) (*Stage, error) {
 	var input *Relation
-	for _, t := range tablesBelow(query) { // only the stage's input need not be readable as a table
+	// Choose the stage's input. Prefer a table that can't be read whole, because only the input may be such a
+	// table.
+	for _, t := range tablesBelow(query) {
 		if r := s.relations[tableName(t)]; input == nil || input.Whole && !r.Whole || input.Whole == r.Whole && r.Bytes > input.Bytes {
 			input = r
 		}
@@ -113,7 +115,8 @@ func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *
 	return stage, err
 }
 
-// divisionReason explains why a stage of several batches is right. More is a further sentence, or empty.
+// divisionReason explains why a stage may run as several batches. The `more` argument is an extra sentence, or
+// empty.
 func divisionReason(stage *Stage, more string) string {
 	var sentences []string
 	switch joins := slices.ContainsFunc(stage.Tables, func(r Read) bool { return r.Mode == hashed }); {

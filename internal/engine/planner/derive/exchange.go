@@ -11,12 +11,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// extract is the rows and columns that a query needs of one table.
+// extract describes the rows and columns that a query needs from one table.
 type extract struct {
 	division   // its Relation is nil if the table is read whole
 	ref        node
 	table      *Relation
-	number     int // in the order of tablesBelow
+	number     int // the table's index in tablesBelow
 	conditions []node
 	used       []int
 }
@@ -64,8 +64,9 @@ func (s *spreader) exchange(ctx context.Context, query node) error {
 	return nil
 }
 
-// extracts returns the tables of a query that need a stage of their own, the smallest first. It moves their
-// conditions out of the query. Partials and tables that await a key need no such stage, and get their key here.
+// extracts returns the tables of a query that need their own stage, smallest first. It moves the conditions on
+// these tables out of the query. Partials and tables with awaitsKey need no such stage, so extracts gives them
+// their key directly.
 func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extract, err error) {
 	for i, at := range find(query, isTable) {
 		d, divided := s.divided[tableName(at.node)]
@@ -99,10 +100,10 @@ func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extrac
 	return extracts, nil
 }
 
-// copyTable adds a stage that stores some columns of a table's rows that meet all conditions.
+// copyTable adds a stage that stores the used columns of a table, for the rows that satisfy all conditions.
 func (s *spreader) copyTable(ctx context.Context, table *Relation, used []int, alias string, conditions []node) (*Relation, error) {
 	if len(used) == 0 {
-		used = []int{0} // rows need a column
+		used = []int{0} // a row needs at least one column
 	}
 	var items []any
 	for _, i := range used {
@@ -138,8 +139,8 @@ func (s *spreader) readCopy(ctx context.Context, ref node, table *Relation, name
 	return err
 }
 
-// hash returns an expression for the hash of a key, which is never NULL. A value that can't be cast
-// matches no other, so any hash will do.
+// hash returns an expression for the hash of a key. The hash is never NULL. A value that can't be cast matches no
+// other value, so its hash doesn't matter.
 func (r *Relation) hash(key []*workpb.Column) string {
 	return "hash(" + strings.Join(r.keyValues(key), ", ") + ")"
 }
@@ -153,9 +154,9 @@ func (r *Relation) keyValues(key []*workpb.Column) []string {
 	return values
 }
 
-// hashBy makes a table's stage write the number of each row's partition. The key is hashed twice,
-// because DuckDB's hash tables use the low bits of the first hash. A stable sort keeps the source order,
-// which functions such as list and first see. Partition 0 has only the NULL key.
+// hashBy makes a table's stage write each row's partition number. The key is hashed twice, because DuckDB's hash
+// tables use the low bits of the first hash. If stable is set, the sort keeps the source order, which affects
+// functions such as list and first. Partition 0 is reserved for the NULL key.
 func (s *spreader) hashBy(r *Relation, key []*workpb.Column, stable bool) {
 	isNull := strings.Join(r.keyValues(key), " IS NULL AND ") + " IS NULL"
 	r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE hash(%s) %% %d + 1 END AS UINTEGER)", isNull, r.hash(key), s.fleet.Partitions), "UINTEGER")
@@ -164,7 +165,7 @@ func (s *spreader) hashBy(r *Relation, key []*workpb.Column, stable bool) {
 	}
 }
 
-// restored returns an expression for a column of a stage's output, in its own type.
+// restored returns an expression that casts a column of a stage's output back to its original type.
 func (r *Relation) restored(name string) string {
 	return fmt.Sprintf("CAST(%s AS %s)", quote(name), format.Find(r.Columns, name).GetType())
 }
@@ -186,7 +187,8 @@ func withKey(query string, columns []*workpb.Column, key, typ string) (string, [
 // inSourceOrder makes the sort of withKey stable.
 const inSourceOrder = ", row_number() OVER ()"
 
-// WithPartition gives a query's rows the Key of a stage that copies them. Rows with equal keys keep their order.
+// WithPartition appends a partition column, computed by the expression key, to a query's rows and sorts them by
+// it. The expression is the Key of a stage that copies these rows. Rows with equal keys keep their order.
 func WithPartition(query string, columns []*workpb.Column, key string) (string, []*workpb.Column) {
 	query, columns = withKey(query, columns, key, "UINTEGER")
 	return query + inSourceOrder, columns

@@ -6,8 +6,9 @@ import (
 	"strings"
 )
 
-// TableCondition is FileCondition for one of the job's other tables, and its columns that have one value in
-// each file. The query has passed Derive. A table without a name is the input.
+// TableCondition is like Derivation.FileCondition, but for one of the job's other tables. It considers the table's
+// columns that are constant within each file. The query must have passed Derive. A table without a name means the
+// input.
 func TableCondition(ctx context.Context, q Querier, query string, in Table, table *Relation, perFile []string) (string, error) {
 	d := &deriver{q: q, in: in, relations: map[string]*Relation{}}
 	if table.Name != "" {
@@ -34,8 +35,8 @@ func isTableCalled(name string) func(node) bool {
 	return func(n node) bool { return isTable(n) && sameName(tableName(n), name) }
 }
 
-// fileCondition returns the query's condition on a table's columns that have one value in each file; "" if
-// there is none. Records for which it isn't true don't affect the answer.
+// fileCondition returns the query's condition on the table columns that are constant within each file, or "" if
+// there is none. Records that don't satisfy the condition don't affect the answer.
 func (d *deriver) fileCondition(ctx context.Context, queries []any, isRead func(node) bool, isPerFile func(string) bool) (string, error) {
 	tables := find(queries, isRead)
 	if len(tables) != 1 || selectOf(tables[0]) == nil {
@@ -60,9 +61,9 @@ func (d *deriver) fileCondition(ctx context.Context, queries []any, isRead func(
 	return strings.Join(texts, " AND "), err
 }
 
-// LikelyFileCondition guesses a query's FileCondition before the input's columns are known, from the names of
-// the PerFile columns alone. With a table's name, it guesses the TableCondition.
-// It returns "" for a query that is wrong or not allowed.
+// LikelyFileCondition guesses a query's FileCondition before the input's columns are known, using only the names
+// of the PerFile columns. If a table name is given, it guesses that table's TableCondition. It returns "" if the
+// query is invalid or not allowed.
 func LikelyFileCondition(ctx context.Context, q Querier, query, table string, perFile []string) string {
 	root, err := parseOne(ctx, q, query)
 	tables := find(root, isTableCalled(table))
@@ -78,7 +79,7 @@ func LikelyFileCondition(ctx context.Context, q Querier, query, table string, pe
 	if len(found) == 0 || checkNodes(listOf(found), nil) != nil || checkSize([]any{root}) != nil {
 		return ""
 	}
-	texts, _ := printExpressions(ctx, q, found) // none after an error
+	texts, _ := printExpressions(ctx, q, found) // on error, there are no texts
 	return strings.Join(texts, " AND ")
 }
 
@@ -92,8 +93,8 @@ func unqualified(e, table node) node {
 	})
 }
 
-// isPerFile reports whether a name means a column with one value for each file. The name of a virtual column
-// may be the user's.
+// isPerFile reports whether a name refers to a column that is constant within each file. A user's own column may
+// have the same name as a virtual column.
 func (d *deriver) isPerFile(name string) bool {
 	return hasName(d.in.PerFile, name) && (d.isVirtual(name) || !hasColumn(d.in.Virtual, name))
 }

@@ -8,7 +8,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// TestFileCondition says what a query asks of files.
+// TestFileCondition checks the condition on files that is derived from each query.
 func TestFileCondition(t *testing.T) {
 	w := openWorld(t)
 	in := Table{

@@ -6,8 +6,9 @@ import (
 	"slices"
 )
 
-// takeFilters removes the conditions on only one table from the ON and WHERE around it, and returns them. The
-// table can then be filtered before it is exchanged. Number is the table's in the query's plan.
+// takeFilters removes the conditions that read only the given table from the enclosing ON and WHERE clauses, and
+// returns them. The table can then be filtered before it is exchanged. The number argument is the table's number
+// in the query's plan.
 func (s *spreader) takeFilters(ctx context.Context, query node, table *place, number int) []node {
 	over := selectOf(table)
 	if over == nil {
@@ -27,7 +28,8 @@ func (s *spreader) takeFilters(ctx context.Context, query node, table *place, nu
 		}
 		written, moved, before := holder[key], s.conditionsOver(ctx, table.node, taken), s.conditions(ctx, query, number)
 		holder[key] = conjunction(rest)
-		// The plan must have lost just these conditions, and from places where they could be applied to the table.
+		// Verify that the plan lost exactly these conditions, and that each of them could be applied directly to
+		// the table.
 		after := slices.Concat(s.conditions(ctx, query, number), moved)
 		if len(moved) < len(taken) || !slices.Equal(slices.Sorted(slices.Values(before)), slices.Sorted(slices.Values(after))) {
 			holder[key] = written
@@ -38,7 +40,8 @@ func (s *spreader) takeFilters(ctx context.Context, query node, table *place, nu
 	return slices.Concat(take(table.parent.node, "condition"), take(over.node, "where_clause"))
 }
 
-// conditions returns bound.Plan.Conditions of a query; none if its plan is not understood.
+// conditions returns the result of bound.Plan.Conditions for a query, or nil if the query's plan is not
+// understood.
 func (d *deriver) conditions(ctx context.Context, query node, table int) []string {
 	plan, err := d.boundPlan(ctx, query)
 	if err != nil {
@@ -47,7 +50,8 @@ func (d *deriver) conditions(ctx context.Context, query node, table int) []strin
 	return plan.Conditions(table)
 }
 
-// conditionsOver returns what some conditions mean over a table alone, under its alias.
+// conditionsOver returns the meanings of the given conditions in a query that reads only the given table, under
+// its alias.
 func (d *deriver) conditionsOver(ctx context.Context, table node, conditions []node) []string {
 	table = maps.Clone(table)
 	table["column_name_alias"] = []any{}
@@ -64,8 +68,8 @@ func (s *spreader) namesOnly(condition, table, from node) bool {
 	})
 }
 
-// namesColumns reports whether a condition names columns of a table that are all accepted, and has nothing
-// else on which its value could depend.
+// namesColumns reports whether a condition depends only on columns of the given table, and accept is true for all
+// of them. The condition must name at least one column.
 func namesColumns(condition, table node, accept func(name string, qualified bool) bool) bool {
 	other := func(n node) bool {
 		switch parts := names(n); class(n) {
@@ -80,7 +84,7 @@ func namesColumns(condition, table node, accept func(name string, qualified bool
 	return anywhere(condition, isClass("COLUMN_REF")) && !anywhere(condition, other)
 }
 
-// conjuncts returns the parts of a condition between its ANDs; none for nil.
+// conjuncts splits a condition at its ANDs. It returns nil for a nil condition.
 func conjuncts(condition node) (parts []node) {
 	switch {
 	case condition == nil:
@@ -94,7 +98,7 @@ func conjuncts(condition node) (parts []node) {
 	return parts
 }
 
-// conjunction returns the AND of conditions, which is true for none.
+// conjunction returns the AND of the conditions, or the constant true if there are none.
 func conjunction(conditions []node) node {
 	switch len(conditions) {
 	case 0:

@@ -7,27 +7,28 @@ import (
 	"slices"
 )
 
-// Force replaces the cost model in tests, which run one query again and again until Next returns false. In
-// each plan, every SELECT takes its cheapest valid way that has not run yet. The zero value is ready for
-// use, by one planner at a time.
+// Force replaces the cost model in tests. A test runs one query repeatedly until Next returns false. In each plan,
+// every SELECT takes its cheapest valid way that has not run yet. The zero value is ready for use, by one planner
+// at a time.
 type Force struct {
-	ran    map[string]bool // for each way that was seen, by its SELECT's text and its choice
-	latest []string        // the new ways in the latest plan
+	// ran records whether each known way has run. The key consists of the SELECT's text and the way's choice.
+	ran    map[string]bool
+	latest []string // the new ways in the latest plan
 }
 
 // tableNumbers matches the part of a new table's name that depends on the ways of other SELECTs.
 var tableNumbers = regexp.MustCompile(`__t[0-9_]+`)
 
-// begin starts a plan, which replaces the latest one. Nil does nothing.
+// begin starts a new plan, and forgets the latest one. It does nothing if f is nil.
 func (f *Force) begin() {
 	if f != nil {
 		f.latest = nil
 	}
 }
 
-// skip drops the ways before the first new one. It drops none if all have run.
+// skip returns the ways starting from the first one that has not run yet. If all have run, it returns all of them.
 func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []way {
-	text, _ := printOne(ctx, q, query) // boundPlan has printed the query before
+	text, _ := printOne(ctx, q, query) // can't fail: boundPlan has already printed the query
 	text = tableNumbers.ReplaceAllString(text, "")
 	if f.ran == nil {
 		f.ran = map[string]bool{}
@@ -46,7 +47,8 @@ func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []w
 	return ways[first:]
 }
 
-// tries reports whether a feature takes its way for large data. That way runs once, and then the usual one.
+// tries reports whether a feature should use its plan for large data. That plan runs once, and the usual plan runs
+// afterwards.
 func (f *Force) tries(feature string) bool {
 	if f.ran[feature] {
 		return false
@@ -72,8 +74,8 @@ func (f *Force) Next() bool {
 	return len(f.latest) > 0 && left > 0
 }
 
-// Ways counts the ways that have run, and the ways that are left. In the end, a way is left only if its
-// SELECT is a merge that the cheapest ways don't have.
+// Ways returns how many ways have run, and how many are left. After the last plan, a way is left only if it
+// belongs to a merge that doesn't occur when the cheapest ways are taken.
 func (f *Force) Ways() (ran, left int) {
 	for _, done := range f.ran {
 		if done {

@@ -8,14 +8,13 @@ import (
 	"strings"
 )
 
-// A generator writes random queries over the world's input. Their names collide
-// on purpose.
+// A generator writes random queries over the world's input. The names in the queries collide on purpose.
 type generator struct {
 	r *rand.Rand
-	// ordered says that the rows of the query come in one order only.
+	// ordered means that the query's rows have only one valid order.
 	ordered bool
-	// joined says that rows come in no order of their own, so that which of
-	// several equals an aggregate takes is not told.
+	// joined means that the input rows have no defined order, so it is unspecified which of several equal rows an
+	// aggregate picks.
 	joined bool
 }
 
@@ -34,7 +33,7 @@ func (g *generator) as() string {
 	return " AS " + g.name()
 }
 
-// scalar is an expression over one row, exact in its value.
+// scalar returns an expression over one row, whose value is exact.
 func (g *generator) scalar() string {
 	return g.of("k", "g", "a", "b", "t", "ub", "h", "x", "f", "d", "e", "dd", "dt", "ts", "tz", "tm", "u", "bo",
 		"l", "s", "hs", "mp", "iv", "bl", "bt", "en", `"Odd Name"`, "lower(k)", "upper(k)", "g + 1", "g % 2",
@@ -44,7 +43,7 @@ func (g *generator) scalar() string {
 		"(SELECT 5)", "rowid", "input.rowid", "rowid + g", "year(dt)", "g BETWEEN 1 AND 2", "k LIKE '%a%'")
 }
 
-// key is something to group by.
+// key returns an expression to group by.
 func (g *generator) key() string {
 	if g.chance(2) {
 		return g.of("k", "g", "t", "bo", "g % 2", "lower(k)", "input.k")
@@ -93,8 +92,8 @@ func (g *generator) aggregate() string {
 	return call
 }
 
-// untied is an expression that may have equals, and something else where it may
-// not.
+// untied returns e, which may have ties. If the rows have no defined order, it returns a replacement whose result
+// doesn't depend on ties.
 func (g *generator) untied(e string) string {
 	switch {
 	case !g.joined:
@@ -105,7 +104,7 @@ func (g *generator) untied(e string) string {
 	return "id"
 }
 
-// overAggregates is an expression over aggregates, and maybe keys.
+// overAggregates returns an expression over aggregates, and possibly keys.
 func (g *generator) overAggregates(keys []string) string {
 	switch g.r.IntN(8) {
 	case 0:
@@ -168,8 +167,7 @@ func (g *generator) rows() string {
 	return "SELECT " + strings.Join(items, ", ") + " FROM " + g.from() + g.where()
 }
 
-// sortedRows is a SELECT of rows, sorted by a key that no two share, and maybe
-// limited.
+// sortedRows returns a SELECT without aggregates that is sorted by a unique key, and may have a LIMIT.
 func (g *generator) sortedRows() string {
 	terms := []string{}
 	for range g.r.IntN(3) {
@@ -189,7 +187,7 @@ func (g *generator) limit() string {
 	return g.of("", " LIMIT 3", " LIMIT 5 OFFSET 2", " OFFSET 4", " LIMIT 1", " LIMIT 100000")
 }
 
-// prefix is the first rows as they come.
+// prefix returns a SELECT of the first rows in source order.
 func (g *generator) prefix() string {
 	g.ordered = true
 	return "SELECT " + g.of("*", "k, g", "id, "+g.scalar()) + " FROM input" + g.where() + g.limit()
@@ -249,7 +247,7 @@ func (g *generator) groupOrder(n int) string {
 		g.ordered = true
 		return " ORDER BY ALL" + g.of("", " DESC", "") + g.limit()
 	case 1:
-		// Names and expressions first; all columns at the end decide ties.
+		// Sort by a name or an expression first, and then by all columns to break ties.
 		g.ordered = true
 		terms := []string{g.of("z", "k", "a", "g", "count(*)", "sum(a) + 1", "lower(k)", "g % 2", "k COLLATE NOCASE", "x") + g.direction()}
 		for i := range n {
@@ -277,7 +275,7 @@ func (g *generator) query() string {
 	return g.groups()
 }
 
-// inner is a SELECT for the inside of another, whose order doesn't matter.
+// inner returns a SELECT for use as a subquery, whose order doesn't matter.
 func (g *generator) inner() string {
 	q := g.of(g.rows(), g.groups(), g.groups(), g.distinct())
 	g.ordered = false

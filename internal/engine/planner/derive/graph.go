@@ -4,29 +4,30 @@ import workpb "github.com/millrace/millrace/internal/workv1"
 
 // Relation is a table that the stages of a spread query read.
 type Relation struct {
-	// Name is its name in queries. The query's input needs one only if it is Whole.
+	// Name is the table's name in queries. The query's input needs a name only if Whole is set.
 	Name    string
 	Columns []*workpb.Column
 	// Bytes estimates the size of its values, without compression.
 	Bytes int64
 	// Columnar means that a query reads only the columns that it needs.
 	Columnar bool
-	// Whole means that a stage can read all of it in every batch, beside its own input.
+	// Whole means that every batch of a stage can read the entire table, in addition to the stage's own input.
 	Whole bool
-	// Stages are the query's stages whose outputs it is. Earlier means that it is the output of
-	// stages before the query. Otherwise it is a table of files.
+	// Stages are the query's stages whose outputs form this table. Earlier means that the table is the output of
+	// stages that precede the query. If neither is set, the table consists of files.
 	Stages  []*Stage
 	Earlier bool
 
-	// partial means that its only reader is the next stage, which may still choose its key.
+	// partial means that only the next stage reads the table, and that stage may still choose the table's key.
 	partial bool
-	// awaitsKey means that its only stage can still write the key of the first exchange that reads it.
+	// awaitsKey means that the table's only stage can still be changed to write the key for the first exchange
+	// that reads the table.
 	awaitsKey bool
-	// For the result of a subjoin, share is the estimated share of its rows that filters have left. Origins has the
-	// height of the table from which each column comes, by its name in lower case.
+	// share and origins describe the result of a subjoin. share is the estimated fraction of its rows that pass
+	// the filters. origins maps each lower-case column name to the height of the table that the column comes from.
 	share   float64
 	origins map[string]int64
-	// unkeyed is its first stage without a key.
+	// unkeyed is the table's first stage as it was before a key was added.
 	unkeyed Stage
 }
 
@@ -38,19 +39,19 @@ type Fleet struct {
 	Slots int
 	// MemoryBytes is the memory of one slot.
 	MemoryBytes int64
-	// Partitions is the number of partitions into which keys are hashed. NULL has one more.
+	// Partitions is the number of partitions into which keys are hashed. NULL keys get one additional partition.
 	Partitions uint32
-	// Large is the size in bytes from which a table is worth several batches.
+	// Large is the size in bytes at which a table is worth dividing into several batches.
 	Large int64
-	// Once means that each table of the job is scanned at most once, by a stage that reads no other
-	// stage. Its bad records are then counted once, also if they are retried.
+	// Once means that each table of the job is scanned at most once, by a stage that reads no other stage. A
+	// table's bad records are then counted only once, even if they are retried.
 	Once bool
-	// Measures means that the job can be planned again after a stage. Measured are then the sizes in
-	// bytes of the first outputs that were measured. Later ones are assumed to be small.
+	// Measures means that the job can be replanned after a stage. Measured then holds the sizes in bytes of the
+	// outputs that have been measured so far. Later outputs are assumed to be small.
 	Measures bool
 	Measured []int64
-	// Repeats means that the query runs in each round of an iteration. No table is then reduced by the keys of
-	// another, which would make it change in each round.
+	// Repeats means that the query runs in each round of an iteration. In that case no table is filtered by the
+	// keys of another table, because the filtered table would change in each round.
 	Repeats bool
 	// Prefix starts the names of all new tables.
 	Prefix string
@@ -68,11 +69,12 @@ type Stage struct {
 	One bool
 	// Reason explains in one sentence how the stage is divided.
 	Reason string
-	// Result are the columns of Query. Unless the stage is the last, Arrow carries their values unchanged.
+	// Result lists the columns of Query. Unless this is the last stage, Arrow carries their values unchanged.
 	Result []*workpb.Column
-	// Keyed means that the last column is the key of an exchange, and that the rows ascend by it.
+	// Keyed means that the last column is the key of an exchange, and that the rows are sorted by it in ascending
+	// order.
 	Keyed bool
-	// Key is the SQL of that column.
+	// Key is the SQL expression of the key column.
 	Key string
 	// Copies means that the stage passes on all rows of an earlier table, with some of its columns.
 	Copies bool
@@ -83,12 +85,13 @@ type Stage struct {
 	RepeatedBytes int64
 	// Oversized is the largest table that each batch reads whole, if these tables exceed a slot's memory.
 	Oversized *Relation
-	// Measure means that the later stages should be planned again if this one's output, together
-	// with that of earlier stages of the same table, is large.
+	// Measure is the table that this stage contributes to, if its size must be measured. The later stages should
+	// be replanned if the table's outputs so far, including this stage's, are large.
 	Measure *Relation
 }
 
-// Read is the part of a table that each batch of a stage gets. FORWARD splits a table of the job.
+// Read describes which part of a table each batch of a stage gets. The mode FORWARD splits one of the job's
+// tables.
 type Read struct {
 	*Relation
 	Mode workpb.ReadMode

@@ -13,9 +13,9 @@ import (
 
 // A SELECT that aggregates is split in three steps:
 //
-//  1. Its keys and aggregates are cut out of the parse tree, and the rest is written over them.
-//  2. Both parts are put together again, and must have the plan of the user's query (confirm). So a
-//     mistake in step 1 costs the split, and never the answer.
+//  1. Its keys and aggregates are cut out of the parse tree, and the rest of the SELECT is rewritten to read them.
+//  2. The two parts are put together again, and must have the same plan as the user's query (confirm). So a
+//     mistake in step 1 can prevent the split, but can't produce a wrong answer.
 //  3. Each aggregate is taken apart (aggregates.go), and the queries are written (stages.go).
 
 // grouping is the state of splitting a SELECT that aggregates.
@@ -26,14 +26,14 @@ type grouping struct {
 
 	keys       []node         // the expressions that it groups by
 	keyed      map[string]int // indexes in keys, by canonical text
-	aggregates []*aggregate   // each once
+	aggregates []*aggregate   // without duplicates
 	found      map[string]int // indexes in aggregates, by canonical text
 
 	parts  parts
 	values []distinctValue
 	copies bool // the partial copies each record, as values.go explains
 
-	// Partials group by all keys, and only the merge has these. The numbers are indexes in keys.
+	// Partials group by all keys, so only the merge uses the following fields. The numbers are indexes into keys.
 	sets      [][]int  // the grouping sets; nil for a plain GROUP BY
 	groupings [][]int  // the arguments of each call of GROUPING
 	merged    []string // the aggregates of distinct values
@@ -68,7 +68,8 @@ func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*workpb.Co
 	return g.queries(ctx, top)
 }
 
-// separateGroups does steps 1 and 2. It returns the SELECT over the keys and aggregates, without a FROM.
+// separateGroups performs steps 1 and 2 from the top of this file. It returns the SELECT over the keys and
+// aggregates, without a FROM.
 func (d *deriver) separateGroups(ctx context.Context, s *spot, results []*workpb.Column) (*grouping, node, error) {
 	m, err := s.bound.Modifiers()
 	if err := cmp.Or(because(err), d.checkGroups(s, len(results))); err != nil {
@@ -82,7 +83,7 @@ func (d *deriver) separateGroups(ctx context.Context, s *spot, results []*workpb
 	return g, top, g.confirm(ctx, top)
 }
 
-// checkGroups returns why a SELECT that aggregates can't be split; nil if it may be.
+// checkGroups returns an error if a SELECT that aggregates can't be split.
 func (d *deriver) checkGroups(s *spot, columns int) error {
 	switch n := s.target; {
 	case d.in.Endless && !d.windowed && s.bound.HasSets():
@@ -117,12 +118,13 @@ func (g *grouping) rewriteSelect(results []*workpb.Column, orders []bound.SortKe
 	return top
 }
 
-// confirm returns an unsplittable unless the SELECT over the keys and aggregates has the plan of the target.
+// confirm returns an unsplittable error unless the rewritten SELECT has the same plan as the original one.
 func (g *grouping) confirm(ctx context.Context, top node) error {
 	whole, inner := copyOf(top), g.unsplit()
 	whole["cte_map"], inner["cte_map"] = inner["cte_map"], node{"map": []any{}}
 	whole["from_table"] = subqueryRef(inner, "merged")
-	// Two keys of the tree that are one in the plan would be told apart by the merge's grouping sets.
+	// With grouping sets, the tree and the plan must have the same number of keys. If the plan treats two of the
+	// tree's keys as one, the merge would wrongly distinguish them.
 	sameKeys := g.sets == nil || len(g.keys) == g.spot.bound.Keys()
 	if plan, err := g.boundPlan(ctx, whole); err == nil && sameKeys && plan.Same(g.spot.plan) {
 		return nil
@@ -188,7 +190,7 @@ func (g *grouping) findKeys() {
 		}
 		return
 	}
-	var keys []int // for each term
+	var keys []int // the key index of each term
 	for _, e := range nodes(g.spot.target, "group_expressions") {
 		if n := number(child(e, "value")["value"]); class(e) == "CONSTANT" && n >= 1 && n <= len(g.items) {
 			keys = append(keys, g.addKey(g.item(n-1)))
@@ -208,7 +210,7 @@ func (g *grouping) findKeys() {
 	}
 }
 
-// addKey returns the index of a key, which it adds if it is new.
+// addKey returns the index of a key, adding the key if it is new.
 func (g *grouping) addKey(e node) int {
 	name := canonical(e)
 	if _, known := g.keyed[name]; !known {
@@ -247,7 +249,7 @@ func aggregateName(i int) string { return fmt.Sprintf("__a%d", i) }
 
 func groupingName(i int) string { return fmt.Sprintf("__g%d", i) }
 
-// synonyms are the aggregates with several names. The plan has only one name for equal calls.
+// synonyms are the aggregates that have several names. The plan keeps only one name for equal calls.
 var synonyms = strings.Fields(`count count_if countif avg mean fsum kahan_sum sumkahan var_samp variance stddev stddev_samp
 	arg_min argmin min_by arg_max argmax max_by`)
 
@@ -257,8 +259,8 @@ func (g *grouping) isAggregate(n node) bool {
 	return class(n) == "FUNCTION" && (slices.Contains(synonyms, name) || slices.Contains(g.spot.bound.Aggregates(), name))
 }
 
-// addAggregate returns the index of an aggregate, which it adds if it is new. It keeps only those parts of the
-// call that the partials will have.
+// addAggregate returns the index of an aggregate, adding it if it is new. It keeps only the parts of the call that
+// the partials will compute.
 func (g *grouping) addAggregate(n node) int {
 	a := &aggregate{node: call(functionName(n), copyValue(list(n, "children")).([]any)...), name: functionName(n)}
 	a.node["distinct"], a.node["filter"] = n["distinct"], copyValue(n["filter"])
@@ -279,8 +281,8 @@ func (g *grouping) addGrouping(call node) int {
 	return len(g.groupings) - 1
 }
 
-// withItems returns a copy of HAVING with the items in place of their names. Outside of aggregates, such a
-// name hides a column that is no key.
+// withItems returns a copy of the HAVING condition in which aliases are replaced by their select-list items.
+// Outside of aggregates, an alias hides a column of the same name, unless that column is a grouping key.
 func (g *grouping) withItems(having node) node {
 	return rewriteNode(copyOf(having), func(n node) (node, bool) {
 		i, named := g.aliases[plainName(n)]
@@ -294,7 +296,8 @@ func (g *grouping) withItems(having node) node {
 	})
 }
 
-// orders writes the plan's sort keys: a column of the answer by its number, and any other key as the user's term.
+// orders converts the plan's sort keys to ORDER BY terms. A column of the answer is written as its number, and any
+// other key as the user's original term.
 func (g *grouping) orders(terms []node, keys []bound.SortKey) (orders []any) {
 	for i, key := range keys {
 		e := integer(key.Column + 1)

@@ -5,30 +5,34 @@ import (
 	"slices"
 )
 
-// joined is a qualified SELECT, seen as tables and conditions. Its tables are known by their aliases, and
-// include subqueries and functions.
+// joined describes a qualified SELECT as a set of tables and conditions. Tables are identified by their aliases.
+// Subqueries and table functions count as tables too.
 type joined struct {
-	// query has the conditions of its inner joins in its WHERE, except for those inside an outer join's optional side.
+	// query is the SELECT with the conditions of its inner joins moved to WHERE. Conditions inside the optional
+	// side of an outer join stay in place.
 	query   node
 	tables  []string
 	refs    map[string]node
 	columns map[string][]string
-	// needs has, for each table, those without which it can't be joined, as the left side of its left join.
+	// needs maps each table to the tables without which it can't be joined. For example, the right side of a left
+	// join needs the left side.
 	needs map[string][]string
-	// sides are the optional sides of outer joins, and the parts of these.
+	// sides are the optional sides of outer joins, and the joins and tables nested in them.
 	sides []subjoin
-	// groupKeys are the expressions by which it groups or partitions its rows.
+	// groupKeys are the expressions by which the SELECT groups or partitions its rows.
 	groupKeys []node
 }
 
 // subjoin is a part of a SELECT that can be computed first.
 type subjoin struct {
 	tables []string
-	// optional means that an outer join may replace its rows by NULLs, so that the WHERE can't filter it.
+	// optional means that an outer join may replace the subjoin's rows by NULLs, so WHERE conditions can't be
+	// moved into it.
 	optional bool
-	// tests are the indexes of the conditions with large subqueries that it applies, beside all other conditions on it.
+	// tests are the indexes of the conditions with large subqueries that the subjoin applies. It always applies
+	// its other conditions.
 	tests []int
-	// value is a large subquery in the select list or in an OR that it computes; nil for none.
+	// value is a large subquery that the subjoin computes, from the select list or from an OR. It may be nil.
 	value node
 }
 
@@ -59,8 +63,8 @@ func aliasesIn(from node) (aliases []string) {
 	return aliases
 }
 
-// takeConditions removes the conditions that can move to the WHERE from a part of the FROM, and returns them. It
-// notes the needs and the sides of the other joins.
+// takeConditions removes and returns the join conditions in a part of the FROM that can move to WHERE. For the
+// remaining joins, it fills in j.needs and j.sides.
 func (j *joined) takeConditions(n node, optional bool) []node {
 	if optional {
 		j.sides = append(j.sides, subjoin{tables: aliasesIn(n), optional: true})
@@ -97,7 +101,7 @@ func (j *joined) tableOf(n node) string {
 	return ""
 }
 
-// named returns the tables whose columns v names.
+// named returns the tables whose columns are referenced in v.
 func (j *joined) named(v any) (tables []string) {
 	for n := range objects(v) {
 		if name := j.tableOf(n); name != "" && !slices.Contains(tables, name) {
@@ -107,7 +111,7 @@ func (j *joined) named(v any) (tables []string) {
 	return tables
 }
 
-// isOver reports whether an expression seems to depend only on one row of each of some tables.
+// isOver reports whether an expression seems to depend only on the current row of each given table.
 func (j *joined) isOver(e node, tables []string) bool {
 	other := func(n node) bool {
 		return class(n) == "COLUMN_REF" && j.tableOf(n) == "" || class(n) == "STAR" || class(n) == "WINDOW"

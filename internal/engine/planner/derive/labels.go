@@ -7,9 +7,10 @@ import (
 	"strings"
 )
 
-// A query may name a window by a label in place of its start: by its end, by a number or by a text. An expression
-// is a label if the start can be computed from it again, since only then has each window its own value. A table
-// suggests the inverse, and DuckDB tries it on samples.
+// A query may identify a window by a label instead of its start: by its end, a number or a text. An expression is
+// a label if the window's start can be recomputed from it, because only then does each window have a distinct
+// value. A table of inverse functions suggests how to recompute the start, and DuckDB tests the suggestion on
+// sample times.
 
 // label is an expression over the input that identifies a window.
 type label struct {
@@ -20,7 +21,7 @@ type label struct {
 
 // inverse undoes a function whose other argument, if any, is a constant.
 type inverse struct {
-	// sql has the function's result as %[1]s, and the constant as %[2]s.
+	// sql is a format string, in which %[1]s is the function's result and %[2]s is the constant.
 	sql string
 	// micros means that sql gives a time in microseconds.
 	micros bool
@@ -36,8 +37,8 @@ var inverses = map[string]inverse{
 	"epoch_ms": {"%[1]s * 1000", true}, "epoch_us": {"%[1]s", true}, "epoch_ns": {"%[1]s // 1000", true},
 }
 
-// unwrap returns the argument of a cast or of a function with an inverse, and the function's constant, if any.
-// The argument is nil for other expressions.
+// unwrap returns the argument of a cast or of an invertible function, and the function's constant argument, if
+// any. For other expressions, the returned argument is nil.
 func unwrap(e node) (argument, constant node) {
 	if class(e) == "CAST" {
 		return child(e, "child"), nil
@@ -61,7 +62,7 @@ func unwrap(e node) (argument, constant node) {
 	return argument, constant
 }
 
-// unwrapped returns an expression, followed by the argument of each cast or function with an inverse in it.
+// unwrapped returns e, followed by the results of applying unwrap repeatedly.
 func unwrapped(e node) (levels []node) {
 	for ; e != nil; e, _ = unwrap(e) {
 		levels = append(levels, e)
@@ -75,14 +76,14 @@ func core(e node) node {
 	return levels[len(levels)-1]
 }
 
-// sampleName is the column for a time in samples.start and in Window.Of.
+// sampleName is the name of the time column in samples.start and in Window.Of.
 const sampleName = "at"
 
-// samples are the windows of a time in each hour of a leap year, which finds the changes of the clocks, and of a time in
-// each week from 2010 to 2037, which finds the weeks that begin on a month's last day.
+// samples are the windows on which labels are tested. They cover every hour of a leap year, to catch daylight
+// saving changes, and every week from 2010 to 2037, to catch weeks that begin on the last day of a month.
 type samples struct {
 	timeType string
-	// start is the start of a time's window.
+	// start is an expression for the start of the window that contains a time.
 	start string
 }
 
@@ -97,7 +98,8 @@ func (s samples) startOf(time string) string {
 	return strings.ReplaceAll(s.start, quote(sampleName), time)
 }
 
-// invert returns label.start for an expression whose core is a window's start; nil if it is no label.
+// invert returns the label.start function for an expression whose core is a window's start. It returns nil if the
+// expression is not a label.
 func (d *deriver) invert(ctx context.Context, e node, of samples) func(value string) string {
 	levels := unwrapped(copyOf(e))
 	overwrite(levels[len(levels)-1], column(sampleName))
@@ -129,7 +131,9 @@ func (d *deriver) invert(ctx context.Context, e node, of samples) func(value str
 			}
 			value = "CAST(" + value + " AS " + typ + ")"
 		}
-		if len(levels) > 1 && of.timeType == "TIMESTAMP WITH TIME ZONE" { // a day there and back may end in the repeated hour
+		// Round to the window's start again: adding a day and subtracting it may land in the hour that repeats
+		// when daylight saving time ends.
+		if len(levels) > 1 && of.timeType == "TIMESTAMP WITH TIME ZONE" {
 			value = of.startOf(value)
 		}
 		return fmt.Sprintf(to.micros, value)
@@ -143,8 +147,8 @@ func (d *deriver) invert(ctx context.Context, e node, of samples) func(value str
 	return start
 }
 
-// labelsOf returns a column of the input that identifies a window, and a query's other labels of that column.
-// Start is as in samples.
+// labelsOf returns the named input column, which identifies a window, followed by the query's other labels that
+// are computed from that column. The start argument is as in samples.
 func (d *deriver) labelsOf(ctx context.Context, root node, name, start string) []node {
 	of := samples{start: start}
 	for _, c := range d.columns {

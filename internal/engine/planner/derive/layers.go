@@ -11,9 +11,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A SELECT whose groups and window functions have no key in common is computed in layers: first the groups, and
-// then the windows of one key after the other. Each layer is a stored subquery with its own exchange. The
-// rewritten SELECT must have the plan of the original, so a mistake here costs the layers, and never the answer.
+// If the groups and window functions of a SELECT have no key in common, the SELECT is computed in layers: first
+// the groups, and then the windows, one key at a time. Each layer is a stored subquery with its own exchange. The
+// rewritten SELECT must have the same plan as the original, so a mistake here can prevent the layering, but can't
+// produce a wrong answer.
 
 // storeLayers stores all layers of a SELECT but the last.
 func (s *spreader) storeLayers(ctx context.Context, query node) error {
@@ -40,7 +41,7 @@ func mayHaveLayers(query node) bool {
 
 const errOneLayer = unsplittable("the SELECT is one layer")
 
-// overLayer returns an equal SELECT whose FROM is the lowest layer.
+// overLayer returns an equivalent SELECT whose FROM is the lowest layer.
 func (s *spreader) overLayer(ctx context.Context, query node) (node, error) {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
@@ -94,9 +95,9 @@ const layerName = "__layer"
 // layer is the subquery that computes the windows of one key, and passes on the columns that are needed later.
 type layer struct {
 	*scope
-	key   string // the canonical text of a term of PARTITION BY
-	inner []any  // its select list
-	// names has a name for each column of the select list, and known has them by canonical text.
+	key   string // the canonical text of a PARTITION BY term
+	inner []any  // the layer's select list
+	// names has the name of each column in the select list. known maps canonical texts to these names.
 	names []string
 	known map[string]string
 }
@@ -141,8 +142,8 @@ func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, r
 	return top, nil
 }
 
-// firstKey returns the term by which most calls partition. It returns "" if layers would not help: if all calls
-// have that term, or if one needs all rows anyway.
+// firstKey returns the PARTITION BY term that the most calls share. It returns "" if layers would not help,
+// because all calls share that term, or because some call needs all rows anyway.
 func (l *layer) firstKey(calls []node) (first string) {
 	counts := map[string]int{}
 	for _, call := range calls {
@@ -170,7 +171,8 @@ func partitionKeys(call node) (keys []string) {
 	return keys
 }
 
-// overClause rewrites the expressions of a clause. A term that names one of some results stays.
+// overClause rewrites the expressions of a clause to read the layer's columns. It leaves references to the given
+// result columns unchanged.
 func (l *layer) overClause(clause any, results []*workpb.Column) any {
 	return rewrite(clause, func(n node) (node, bool) {
 		if class(n) == "" || hasColumn(results, plainName(n)) {
@@ -202,7 +204,7 @@ func (l *layer) over(e node) node {
 	})
 }
 
-// pass returns the layer's column for an expression, which it adds if it is new.
+// pass returns the layer's column for an expression, adding the column if it is new.
 func (l *layer) pass(e node) node {
 	same := canonical(e)
 	if l.known[same] == "" || anywhere(e, isVolatile) {
@@ -216,8 +218,8 @@ func (l *layer) pass(e node) node {
 	return aliased(column(layerName, l.known[same]), e["alias"])
 }
 
-// passStar adds a star to the layer, and returns its columns as expressions over the layer's. Its REPLACE stays
-// above the layer, since it may have windows, or fail on the rows that QUALIFY drops.
+// passStar adds a star to the layer, and returns expressions that read the star's columns from the layer. The
+// star's REPLACE clause stays above the layer, because it may contain windows, or fail on rows that QUALIFY drops.
 func (l *layer) passStar(item node, columns []*workpb.Column) (refs []node) {
 	replaced := nodes(item, "replace_list")
 	item["replace_list"] = []any{}
@@ -236,7 +238,7 @@ func (l *layer) passStar(item node, columns []*workpb.Column) (refs []node) {
 	return refs
 }
 
-// addName names the layer's next column. It stays close to the user's name, since plans show it as a key.
+// addName names the layer's next column. The name resembles the user's name, because plans display it as a key.
 func (l *layer) addName(wanted string) string {
 	name := wanted
 	for i := 1; hasName(l.names, name); i++ {

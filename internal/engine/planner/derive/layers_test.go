@@ -56,7 +56,7 @@ func TestLargeQueriesAreDivided(t *testing.T) {
 		t.Log(query, "\n", shape(stages))
 		for _, stage := range stages {
 			for _, r := range append([]Read{stage.Input}, stage.Tables...) {
-				if r.Mode == all && !f.hasAtMost(3, r, stages) { // a row from each batch
+				if r.Mode == all && !f.hasAtMost(3, r, stages) { // allow one row from each batch
 					t.Errorf("%s reads %s whole: %s", query, r.Name, shape(stages))
 				}
 			}
@@ -90,7 +90,8 @@ func TestEdgesOfLargePlans(t *testing.T) {
 	}
 }
 
-// TestRewritesComputeNoMore has expressions that fail or differ if they see other rows than in DuckDB.
+// TestRewritesComputeNoMore uses expressions that fail, or give other results, if they see rows that DuckDB
+// wouldn't give them.
 func TestRewritesComputeNoMore(t *testing.T) {
 	longtest.Skip(t)
 	f := openFleet(t)

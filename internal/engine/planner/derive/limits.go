@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// sortedValueBytes is about the memory that a value takes in a sort with a LIMIT.
+// sortedValueBytes is the approximate memory that one value takes in a sort with a LIMIT.
 const sortedValueBytes = 64
 
 // sortsMany reports whether the LIMIT and OFFSET of a sort leave more rows than one batch should merge.
@@ -19,8 +19,9 @@ func (s *spreader) sortsMany(partials *Relation, m bound.Modifiers) bool {
 }
 
 // limitRanges plans ORDER BY with LIMIT or OFFSET as three stages. The first numbers the rows within each range of
-// the key, and the second counts the ranges. That gives the third each row's position in the whole order. A range
-// is known by its least key, since equal keys are in one range. The answer is the first n columns.
+// the sort key, and the second counts the rows of each range. From these numbers, the third computes each row's
+// position in the overall order. A range is identified by its smallest key, since equal keys are always in the
+// same range. The answer consists of the first n columns.
 func (s *spreader) limitRanges(ctx context.Context, partials *Relation, parts merging, n int) (*Stage, error) {
 	partials.sortBy(parts.sortKey)
 	numbered, err := s.storeOver(ctx, Read{Relation: partials, Mode: ranged, Key: parts.sortShown}, "each batch numbers the rows in one range of the key",

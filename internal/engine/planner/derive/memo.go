@@ -13,17 +13,18 @@ import (
 // maxRemembered is how many bytes a Memo holds. Beyond that it forgets everything.
 const maxRemembered = 16 << 20
 
-// Memo remembers derivations, because deriving a query costs a small job more than running it. It
-// is safe for use by several goroutines. Nil remembers nothing.
+// Memo caches derivations, because for a small job, deriving a query takes longer than running it. It is safe for
+// concurrent use. A nil Memo caches nothing.
 type Memo struct {
 	mu    sync.Mutex
 	known map[string]*Derivation
 	bytes int
 }
 
-// Derive is [Derive] with a shared result, which the caller must not change.
+// Derive is like [Derive], but the result is shared, so the caller must not modify it.
 func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table) (*Derivation, error) {
-	if m == nil || len(table.Others) > 0 { // only q knows their columns
+	// Don't cache a query that may read other tables: only q knows their columns.
+	if m == nil || len(table.Others) > 0 {
 		return Derive(ctx, q, query, table)
 	}
 	key, err := json.Marshal([]any{query, table})
@@ -33,8 +34,9 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	if d != nil || err != nil {
 		return d, err
 	}
-	table.Columns = proto.CloneOf(&workpb.Plan{Columns: table.Columns}).GetColumns() // the caller may change its own
-	if d, err = Derive(ctx, q, query, table); err != nil || ctx.Err() != nil {       // a cancelled derivation may be incomplete
+	// Copy the columns, because the caller may modify them later.
+	table.Columns = proto.CloneOf(&workpb.Plan{Columns: table.Columns}).GetColumns()
+	if d, err = Derive(ctx, q, query, table); err != nil || ctx.Err() != nil { // a cancelled derivation may be incomplete
 		return d, err
 	}
 	size := 2*len(key) + len(d.Partial) + len(d.Combine) + len(d.Merge) + len(d.Whole)
@@ -47,14 +49,14 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	return d, nil
 }
 
-// maxRecent is how many values a recent holds. Beyond that it forgets them all.
+// maxRecent is the capacity of a `recent` cache. When it is exceeded, the cache is emptied.
 const maxRecent = 32
 
-// recent remembers the latest results of a pure function. The steps that spread a query each ask about the
-// same few trees, which are slow to print and to bind. Its zero value is ready.
+// recent caches the latest results of a pure function. The steps that spread a query keep asking about the same
+// few trees, which are slow to print and to bind. The zero value is ready for use.
 type recent[V any] map[string]V
 
-// get returns the value of a key, and computes it if necessary. It remembers no result that has an error.
+// get returns the value for a key, computing it if necessary. Errors are not cached.
 func (r *recent[V]) get(key string, compute func() (V, error)) (V, error) {
 	if value, known := (*r)[key]; known {
 		return value, nil

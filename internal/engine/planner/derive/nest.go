@@ -9,7 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// prune returns a copy of a FROM with other leaves. It leaves out those for which replace returns nil.
+// prune returns a copy of a FROM in which each leaf is replaced by the result of replace. If that result is nil,
+// the leaf is removed.
 func prune(from node, replace func(leaf node) node) node {
 	if kind(from) != "JOIN" {
 		return replace(from)
@@ -26,8 +27,8 @@ func prune(from node, replace func(leaf node) node) node {
 	return join
 }
 
-// nest returns a copy of a SELECT in which a subjoin is the subquery inner, in the place of one of its tables. It
-// also reports whether that subquery computes keys.
+// nest returns a copy of a SELECT in which a subjoin has become the subquery `inner`. The subquery takes the
+// position of the table whose alias is `place`. nest also reports whether the subquery computes keys.
 func (s *spreader) nest(j *joined, part subjoin, place string) (outer, inner node, computes bool) {
 	outer, inner = copyOf(j.query), selectNode(nil, nil)
 	from, ref := child(outer, "from_table"), subqueryRef(nil, s.newName())
@@ -80,9 +81,9 @@ func conditionsIn(query node) (conditions []node) {
 	return conditions
 }
 
-// keysOver returns the expressions over a subjoin by which the rest of a SELECT groups, or joins in some
-// conditions. Only a column can be the key of an exchange. An expression inside a CASE or an OR stays there, since
-// it may fail for other rows.
+// keysOver returns the expressions over a subjoin by which the rest of the SELECT groups, or joins in the given
+// conditions. The subjoin has to compute them, because only a column can be the key of an exchange. An expression
+// inside a CASE or an OR is not included, because it may fail for other rows.
 func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []node) {
 	isKey := func(e node) bool {
 		isColumn := class(e) == "COLUMN_REF" && len(names(e)) <= 2
@@ -96,7 +97,8 @@ func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []n
 			keys = append(keys, child(n, "child"))
 		}
 	}
-	keys = slices.DeleteFunc(keys, func(e node) bool { return part.value != nil || !isKey(e) }) // they may be inside the value
+	// If the subjoin computes a value, drop all keys, because they may be inside that value.
+	keys = slices.DeleteFunc(keys, func(e node) bool { return part.value != nil || !isKey(e) })
 	if len(part.tables) < len(j.tables) {
 		return keys
 	}
@@ -104,7 +106,8 @@ func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []n
 	for _, e := range j.groupKeys {
 		wanted[canonical(e)] = isKey(e) && outer["where_clause"] == nil
 	}
-	clauses := outer["where_clause"] // the later clauses may fail for the rows that it drops
+	// If there is a WHERE, search only there: the later clauses may fail for rows that it drops.
+	clauses := outer["where_clause"]
 	if clauses == nil {
 		clauses = []any{outer["select_list"], outer["group_expressions"], outer["having"], outer["qualify"], outer["modifiers"]}
 	}
@@ -139,13 +142,13 @@ func (s *spreader) groupKeys(ctx context.Context, query node) (keys []node) {
 	return keys
 }
 
-// computedKey starts the names of the keys that a subjoin computes.
+// computedKey is the name prefix of the keys that a subjoin computes.
 const computedKey = "__expression"
 
 var computedKeys = regexp.MustCompile(computedKey + `[0-9_]*`)
 
-// export makes a SELECT read some keys, and the columns of some tables, from a subquery with a name. It returns
-// that subquery's select list.
+// export makes a SELECT read the given keys, and the columns of the given tables, from the named subquery. It
+// returns the subquery's select list.
 func (j *joined) export(outer node, name string, tables []string, keys []node) (items []any) {
 	var exported []string
 	known := map[string]string{}

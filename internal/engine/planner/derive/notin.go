@@ -7,13 +7,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// antiJoin is `__operand NOT IN (FROM table)` as two conditions, of which the first can be divided by a key. The
-// second lets all rows pass if the table is empty, no row if it has a NULL, and otherwise the rows with a value.
+// antiJoin expresses `__operand NOT IN (FROM table)` as two conditions. The first can be divided by a key. The
+// second passes all rows if the table is empty, no rows if the table has a NULL, and otherwise the rows whose
+// operand is not NULL.
 const antiJoin = `NOT EXISTS (SELECT 1 FROM %[1]s AS __list(__member) WHERE __member = __operand) AND CAST(__operand IS NULL AS INTEGER) <
 	(SELECT CASE count(*) WHEN 0 THEN 2 WHEN count(__member) THEN 1 ELSE 0 END FROM %[1]s AS __list(__member))`
 
-// rewriteNotIn replaces each condition of WHERE that is a NOT IN over a large subquery. Every batch would
-// need all of that subquery, to see whether it has a NULL.
+// rewriteNotIn replaces each WHERE condition that is a NOT IN over a large subquery. Without the rewrite, every
+// batch would need the entire subquery, to see whether it has a NULL.
 func (s *spreader) rewriteNotIn(ctx context.Context, query node) error {
 	conditions := conjuncts(child(query, "where_clause"))
 	for i, condition := range conditions {

@@ -5,19 +5,21 @@ import (
 	"slices"
 )
 
-// The order of joins is greedy, and needs no statistics. A key has at most as many values as the smaller of
-// its two tables has rows. Only the joins of a maximum spanning tree by that number are taken, since a join
-// on a key with few values may multiply the rows. Of these, the one with the smallest result goes first.
+// Joins are ordered greedily, without statistics. A join key has at most as many values as the smaller of its two
+// tables has rows. That bound is the weight of the join, and only the joins in a maximum spanning tree are
+// considered, because a join on a key with few values may multiply the rows. Among these joins, the one with the
+// smallest result goes first.
 
-// filterShare is the share of a table's rows that its conditions are assumed to keep. It affects only the
-// order of joins: a broadcast never relies on it.
+// filterShare is the fraction of a table's rows that its conditions are assumed to keep. It affects only the order
+// of joins. The decision to broadcast never relies on it.
 const filterShare = 0.2
 
 // edge is an equality between two tables of a SELECT.
 type edge struct {
 	tables [2]string
-	keys   [2]string // canonical
-	// fewer and more are the heights of the tables from which its two sides come.
+	keys   [2]string // the canonical texts of both sides
+	// fewer and more are the smaller and the larger height (see heightOf) of the tables that the two sides come
+	// from.
 	fewer, more int64
 }
 
@@ -27,10 +29,11 @@ type joinGraph struct {
 	tree   []edge
 	large  map[string]bool
 	height map[string]int64
-	share  map[string]float64 // of its rows that are left
+	share  map[string]float64 // the fraction of each table's rows that pass its filters
 }
 
-// heightOf returns the size of one column of the longest table in a query, which stands for its number of rows.
+// heightOf returns a query's height: the size of one column of its longest table. The height is a proxy for the
+// number of rows.
 func (s *spreader) heightOf(query node) (height int64) {
 	for _, t := range tablesBelow(query) {
 		height = max(height, s.relations[tableName(t)].sizeOf(nil))
@@ -49,8 +52,8 @@ func (s *spreader) originOf(j *joined, e node) (height int64) {
 	return height
 }
 
-// graphOf estimates the tables of a SELECT. Bytes has the sizes of the numbered tables. The smallest tables
-// that fit in a limit together can be broadcast, and the others are large.
+// graphOf estimates the tables of a SELECT. The bytes argument has each table's size, by table number. The
+// smallest tables can be broadcast, as long as their total size is within limit. The other tables count as large.
 func (s *spreader) graphOf(j *joined, bytes []int64, limit int64) *joinGraph {
 	g := &joinGraph{j, s.spanningTree(j), map[string]bool{}, map[string]int64{}, map[string]float64{}}
 	sizes := map[string]int64{}
@@ -116,7 +119,8 @@ func equalitiesIn(condition node) (found []node) {
 	return found
 }
 
-// reached returns some tables, and all that edges connect with them through accepted tables.
+// reached returns the tables in `from`, plus all tables that can be reached from them along edges, visiting only
+// accepted tables.
 func reached(edges []edge, from []string, accept func(table string) bool) []string {
 	tables := slices.Clone(from)
 	for i := 0; i < len(tables); i++ {
@@ -129,8 +133,8 @@ func reached(edges []edge, from []string, accept func(table string) bool) []stri
 	return tables
 }
 
-// around returns the subjoin of some large tables. It has the tables that they need, and the small tables that
-// filter them or lead to other large tables.
+// around returns the subjoin for the given large tables. It also includes the tables that they need, and the small
+// tables that filter them or connect them to other large tables.
 func (g *joinGraph) around(core ...string) subjoin {
 	tables := slices.Clone(core)
 	small := func(name string) bool { return !g.large[name] }
@@ -150,7 +154,7 @@ func (g *joinGraph) around(core ...string) subjoin {
 	return subjoin{tables: slices.DeleteFunc(slices.Clone(g.tables), func(t string) bool { return !slices.Contains(tables, t) })}
 }
 
-// estimate returns the height of a subjoin without its filters, and the share of the rows that these keep.
+// estimate returns the height of a subjoin before filtering, and the fraction of its rows that the filters keep.
 func (g *joinGraph) estimate(part subjoin) (height int64, share float64) {
 	share = 1
 	for _, name := range part.tables {
@@ -159,8 +163,8 @@ func (g *joinGraph) estimate(part subjoin) (height int64, share float64) {
 	return height, share
 }
 
-// subjoins returns the parts of the FROM that could go first, the best one first: large tables with a common
-// key, then pairs, then single ones, and then the sides of outer joins.
+// subjoins returns the parts of the FROM that could be computed first, best first: large tables with a common key,
+// then pairs of tables, then single tables, and finally the sides of outer joins.
 func (g *joinGraph) subjoins() (parts []subjoin) {
 	isLarge := func(name string) bool { return g.large[name] }
 	var pairs []subjoin

@@ -18,14 +18,14 @@ type origin struct {
 	value node
 }
 
-// origins are the values that a SELECT can name. The first of a name hides the others.
+// origins are the values that a SELECT can refer to. If several have the same name, the first hides the others.
 type origins struct {
 	// table is the name of the part of the FROM that has the input's records.
 	table  string
 	values []origin
 }
 
-// maxTraced is how many nodes a traced expression may have. Each subquery can double it.
+// maxTraced limits the nodes of a traced expression. Each level of subqueries can double the expression's size.
 const maxTraced = 1000
 
 // trace returns a copy of an expression with each known name replaced by its value.
@@ -66,7 +66,7 @@ func fieldOf(value node, path []string) node {
 // tracedSelect is a SELECT through which the input's records pass.
 type tracedSelect struct {
 	query node
-	// scope has the columns of its FROM, and then its aliases. Answer has its own columns.
+	// scope has the columns of the SELECT's FROM, followed by its aliases. answer has its output columns.
 	scope, answer origins
 }
 
@@ -88,7 +88,7 @@ func (d *deriver) traceSelects(root node) (selects []tracedSelect) {
 	return selects
 }
 
-// withNames returns a copy of columns whose first names come from a list in a node.
+// withNames returns a copy of columns in which the leading columns are renamed to the names listed in n[key].
 func withNames(columns []origin, n node, key string) []origin {
 	columns = slices.Clone(columns)
 	for i, name := range elements[string](n, key) {
@@ -142,8 +142,8 @@ func (o origins) starred(star node) (columns []origin) {
 	return columns
 }
 
-// terms returns the expressions by which a query may group its records, each once and over its input. Those of
-// GROUP BY come first.
+// terms returns the distinct expressions by which a query may group its records, rewritten over its input. The
+// GROUP BY expressions come first.
 func (d *deriver) terms(root node) (terms []node) {
 	var keys, others []node
 	for _, s := range d.traceSelects(root) {
@@ -167,8 +167,8 @@ func (d *deriver) terms(root node) (terms []node) {
 	return terms
 }
 
-// firstColumn writes the first column of a query as an expression over its input. It returns nil if there is none,
-// or if a second evaluation might give another value.
+// firstColumn returns the first column of a query as an expression over the query's input. It returns nil if no
+// such expression exists, or if evaluating it again might give a different value.
 func (d *deriver) firstColumn(ctx context.Context, query node) node {
 	selects := d.traceSelects(query)
 	if len(selects) == 0 || !sameNode(selects[len(selects)-1].query, query) {
@@ -188,7 +188,7 @@ func (d *deriver) firstColumn(ctx context.Context, query node) node {
 type Passage struct {
 	// Query selects these values from batch.
 	Query string
-	// Columns are those of batch.
+	// Columns are the columns of `batch`.
 	Columns []*workpb.Column
 	// Filters means that the stage may drop records.
 	Filters bool
@@ -212,7 +212,8 @@ func (d *deriver) earlier(ctx context.Context) (*deriver, node) {
 	return &deriver{q: d.q, in: Table{Earlier: d.in.Earlier[:n]}, columns: d.in.Earlier[n].Columns}, query
 }
 
-// through writes an expression over a query's answer as one over its input; nil if that is impossible.
+// through rewrites an expression over a query's answer as an expression over the query's input. It returns nil if
+// that is impossible.
 func (d *deriver) through(ctx context.Context, query, e node) node {
 	traced := d.firstColumn(ctx, selectNode([]any{e}, subqueryRef(query, microBatch)))
 	if traced == nil || anywhere(traced, isClock) {
@@ -221,13 +222,14 @@ func (d *deriver) through(ctx context.Context, query, e node) node {
 	return traced
 }
 
-// FirstTime is the first point of a stream at which the time of its window exists.
+// FirstTime is the earliest point in a stream's stages at which the time that defines the window can be computed.
 type FirstTime struct {
 	// Stage is the number of passages before that point.
 	Stage int
 	// Time is like Window.Time, over the records at that point.
 	Time string
-	// Needed means that the watermark must be taken there: later, records or their exact times may be gone.
+	// Needed means that the watermark must be computed at this point, because later stages may drop records or
+	// their exact times.
 	Needed bool
 }
 

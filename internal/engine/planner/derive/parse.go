@@ -14,7 +14,7 @@ func Parse(ctx context.Context, q Querier, query string) (map[string]any, error)
 	return parseOne(ctx, q, query)
 }
 
-// ColumnNames returns the names that DuckDB gives expressions of a SELECT list that have no alias.
+// ColumnNames returns the column names that DuckDB gives to select-list expressions without an alias.
 func ColumnNames(ctx context.Context, q Querier, expressions []map[string]any) ([]string, error) {
 	names, err := printUnchecked(ctx, q, selectEach(expressions)...)
 	return withoutSelect(names), err
@@ -58,7 +58,8 @@ func Locate(err error, query string) error {
 	return r
 }
 
-// QueryIn returns the query in one of a step's statements that run before its query; "" if it reads only `batch`.
+// QueryIn returns the query inside a statement that a step runs before its main query. It returns "" if the
+// statement reads only `batch`.
 func QueryIn(statement string) string {
 	if match := enumStatement.FindStringSubmatch(statement); match != nil {
 		return match[1]

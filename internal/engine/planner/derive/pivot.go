@@ -18,7 +18,8 @@ const maxPivots = 64
 
 func pivotType(i int) string { return fmt.Sprint("__pivot_enum_", i) }
 
-// read parses a query. The last of the queries is the user's, and those before it find the values of its PIVOTs.
+// read parses a query into a list of trees. The last tree is the user's query. The trees before it find the values
+// of its PIVOTs.
 func (d *deriver) read(ctx context.Context, query string) ([]any, error) {
 	parsed, err := parse(ctx, d.q, query)
 	if err != nil {
@@ -31,7 +32,8 @@ func (d *deriver) read(ctx context.Context, query string) ([]any, error) {
 		return nil, refuse("more than %d columns of PIVOTs lack their values: write them, as in ON k IN ('a', 'b')", maxPivots)
 	}
 	var queries []any
-	for len(open) > 0 { // a PIVOT that reads another one waits for its type
+	// Repeat, because a PIVOT that reads another PIVOT must wait until the inner one has its type.
+	for len(open) > 0 {
 		next := slices.IndexFunc(open, func(at *place) bool {
 			return !anywhere(valuesQuery(at), lacksValues)
 		})
@@ -70,11 +72,12 @@ func valuesQuery(at *place) node {
 	return at.withScope(query)
 }
 
-// withScope returns a copy of a query with the WITH queries that a place can read.
+// withScope returns a copy of a query that includes the WITH queries visible at this place.
 func (p *place) withScope(query node) node {
 	query = copyOf(query)
 	for clause := range p.withClauses() {
-		if len(withQueries(query)) > 0 { // the clauses may have the same names
+		// Nest the query, because its own WITH clause may define the same names.
+		if len(withQueries(query)) > 0 {
 			query = selectNode([]any{star()}, subqueryRef(query, ""))
 		}
 		prependWith(query, clause)
@@ -84,7 +87,8 @@ func (p *place) withScope(query node) node {
 
 func hasPivotType(n node) bool { return text(n, "pivot_enum") != "" }
 
-// inventValues gives each column of a PIVOT one value in place of its type, which doesn't exist during planning.
+// inventValues replaces the ENUM type of each PIVOT column with a single dummy value, because the type doesn't
+// exist during planning.
 func inventValues(v any) {
 	for n := range objects(v) {
 		if hasPivotType(n) {

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestOtherQueries answers what DuckDB calls a SELECT and gives no tree of, or no
-// text that means the same.
+// TestOtherQueries runs statements that DuckDB treats as a SELECT, but for which it gives no parse tree, or prints
+// no equivalent text.
 func TestOtherQueries(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -74,7 +74,7 @@ func TestOtherQueries(t *testing.T) {
 	}
 }
 
-// illiterate is a DuckDB that can't write a query anew.
+// illiterate is a DuckDB that can't print a parse tree as SQL.
 type illiterate struct{ *duckdb.DB }
 
 func (q illiterate) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
@@ -84,7 +84,7 @@ func (q illiterate) Rows(ctx context.Context, query string, args ...string) ([][
 	return q.DB.Rows(ctx, query, args...)
 }
 
-// TestAsItStands runs what can't be written anew as it is, in one batch.
+// TestAsItStands checks that a query that can't be printed runs as written, in one batch.
 func TestAsItStands(t *testing.T) {
 	w := openWorld(t)
 	w.fill(3, 10)

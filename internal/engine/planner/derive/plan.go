@@ -14,7 +14,7 @@ type unsplittable string
 
 func (u unsplittable) Error() string { return string(u) }
 
-// because returns an error of package bound as an unsplittable; nil for nil.
+// because converts an error of package bound to an unsplittable. It returns nil if err is nil.
 func because(err error) error {
 	if err == nil {
 		return nil
@@ -22,9 +22,9 @@ func because(err error) error {
 	return unsplittable(firstLine(err))
 }
 
-// boundPlan returns the bound plan of a query, in which the tables have the numbers of tablesBelow. The error
-// is an unsplittable if the query doesn't bind. It is one too if the plan is only partly understood, and then
-// comes with the plan. Callers share the plan.
+// boundPlan returns the bound plan of a query, with tables numbered as in tablesBelow. If the query doesn't bind,
+// it returns an unsplittable error. If the plan is only partly understood, it returns both the plan and an
+// unsplittable error. The plan is shared among callers.
 func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error) {
 	printed, err := d.printOver(ctx, query, func(i int, table node) string {
 		if r := d.relations[tableName(table)]; r != nil {
@@ -47,7 +47,8 @@ func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error
 	})
 }
 
-// standIn returns the SQL that stands for a table in a bound plan, and gives the table its columns' names.
+// standIn returns the SQL that replaces a table in a bound plan. It also sets the column names on the table's
+// node.
 func standIn(number int, table node, columns []*workpb.Column) string {
 	values, names := make([]string, len(columns)), make([]any, len(columns))
 	for i, c := range columns {

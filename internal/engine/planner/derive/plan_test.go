@@ -67,7 +67,7 @@ func TestTheBinderDecides(t *testing.T) {
 	}
 }
 
-// TestSubqueriesThatMustRunOnce says which subqueries each batch may compute again.
+// TestSubqueriesThatMustRunOnce checks which subqueries each batch may recompute.
 func TestSubqueriesThatMustRunOnce(t *testing.T) {
 	f := openFleet(t)
 	for subquery, want := range map[string]string{
@@ -102,7 +102,7 @@ func TestSubqueriesThatMustRunOnce(t *testing.T) {
 	}
 }
 
-// DuckDB computes a side of a join's condition once for each row of that side.
+// DuckDB evaluates each side of a join condition once for each row of that side.
 func TestVolatileJoinKeys(t *testing.T) {
 	f := openFleet(t)
 	for condition, want := range map[string]Kind{
@@ -115,7 +115,8 @@ func TestVolatileJoinKeys(t *testing.T) {
 	}
 }
 
-// A subquery that reads a list of the outer query is joined by row numbers. No condition names its columns then.
+// A subquery that reads a list value from the outer query is joined by row numbers. In that case, no join
+// condition names the subquery's columns.
 func TestExchangesKeepTheColumnsOfSubqueries(t *testing.T) {
 	f := openFleet(t)
 	f.exec("CREATE OR REPLACE TABLE b AS SELECT *, [w, g] AS l FROM b")
@@ -132,7 +133,8 @@ func TestStreamsRefuseASubqueryThatMustRunOnce(t *testing.T) {
 	}
 }
 
-// TestVolatileFunctions finds the functions that an upgrade of DuckDB adds, and macros that hide one.
+// TestVolatileFunctions detects volatile functions that an upgrade of DuckDB adds, and macros that call such a
+// function.
 func TestVolatileFunctions(t *testing.T) {
 	rows, err := openWorld(t).db.Rows(t.Context(), `SELECT DISTINCT function_name, coalesce(macro_definition, '') FROM duckdb_functions()
 		WHERE stability = 'VOLATILE' AND function_name != 'error' OR function_type = 'macro'`)
@@ -184,7 +186,7 @@ func TestSamePlan(t *testing.T) {
 	}
 }
 
-// TestFiltersGoBeforeExchanges says which conditions are applied before a table is exchanged.
+// TestFiltersGoBeforeExchanges checks which conditions are applied before a table is exchanged.
 func TestFiltersGoBeforeExchanges(t *testing.T) {
 	f := openFleet(t)
 	f.use(map[string]int64{"input": 2e9, "b": 1e9}, "input", "b")

@@ -9,10 +9,10 @@ import (
 )
 
 // DuckDB's printer makes mistakes: it drops brackets and quotes, and changes the types of numbers. So each printed
-// query is parsed again, and is used only if it has the tree that was printed.
+// query is parsed again, and is used only if that gives the original tree.
 
-// misprint is the error for a tree that DuckDB can't print, with the name of the part that it changes.
-// It counts as an unsplittable.
+// misprint is the error for a tree that DuckDB can't print correctly. It names the part that printing changes, and
+// counts as an unsplittable.
 type misprint string
 
 func (m misprint) Error() string {
@@ -21,7 +21,8 @@ func (m misprint) Error() string {
 
 func (m misprint) Unwrap() error { return unsplittable(m.Error()) }
 
-// printAll turns query nodes back into SQL. It returns a misprint if a text would have another tree.
+// printAll turns query nodes back into SQL. It returns a misprint if a printed text would parse to a different
+// tree.
 func printAll(ctx context.Context, q Querier, queries ...node) ([]string, error) {
 	texts, err := printUnchecked(ctx, q, queries...)
 	if err != nil || SkipChecks.Load() {
@@ -49,14 +50,15 @@ func printAgain(ctx context.Context, q Querier, query node) (string, error) {
 	if err != nil || checkPrinted(query, trees[0]) == nil {
 		return repaired, err
 	}
-	newer, err := serializeNewer(ctx, q, repaired) // the query may be a part of a tree in that format
+	// Try the newer format too, because the query may come from a tree in that format.
+	newer, err := serializeNewer(ctx, q, repaired)
 	if err != nil || checkPrinted(query, newer) == nil {
 		return repaired, err
 	}
 	return "", checkPrinted(query, trees[0])
 }
 
-// checkPrinted returns a misprint unless a document of serialize holds exactly this query.
+// checkPrinted returns a misprint unless the document, a result of serialize, holds exactly this query.
 func checkPrinted(query, document node) error {
 	statements := nodes(document, "statements")
 	if len(statements) != 1 {
@@ -118,7 +120,7 @@ func selectOnly(items ...any) node {
 	return selectNode(items, node{"type": "EMPTY", "alias": "", "sample": nil})
 }
 
-// withoutSelect reduces the texts of selectEach to their expressions, in place.
+// withoutSelect strips the printed queries of selectEach down to their expressions, in place.
 func withoutSelect(texts []string) []string {
 	for i := range texts {
 		texts[i] = strings.TrimPrefix(texts[i], "SELECT ")
@@ -146,8 +148,9 @@ func (d *deriver) checkReprint(ctx context.Context, root node, query, reprint st
 	return nil
 }
 
-// hasStablePlan reports whether a right reprint of a query has the same bound plan. The keys of GROUP BY
-// ROLLUP (a), b get other numbers, and the binder computes the arguments of table functions.
+// hasStablePlan reports whether a correct reprint of a query is sure to have the same bound plan. There are two
+// exceptions: reprinting renumbers the keys of GROUP BY ROLLUP (a), b, and the binder evaluates volatile arguments
+// of table functions.
 func hasStablePlan(root node) bool {
 	return checkArguments(root) == nil && !anywhere(root, func(n node) bool { return !slices.IsSorted(printedKeys(n)) })
 }

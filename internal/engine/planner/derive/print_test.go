@@ -32,7 +32,7 @@ var misprinted = map[string][]string{
 	"values":      {"WITH v(g) AS (VALUES (1), (2) ORDER BY 1) SELECT count(*) FROM input JOIN v USING (g), (VALUES (1), (2))"},
 }
 
-// Each query is split. Without its repair it runs as it is written, and both give DuckDB's answer.
+// With its repair, each query is split. Without the repair, it runs as written. Both ways give DuckDB's answer.
 func TestMisprints(t *testing.T) {
 	w := openWorld(t)
 	w.fill(5, 40)

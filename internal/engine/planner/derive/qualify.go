@@ -9,9 +9,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// qualifier rewrites a SELECT so that its tables can move. Each table gets an alias that nothing else has, each
-// column is named with that alias, and stars and USING are written out. It decides nothing: what it writes
-// is confirmed against the bound plan.
+// qualifier rewrites a SELECT so that its tables can be reordered. Each table gets a unique alias, each column is
+// qualified with that alias, and stars and USING are written out. The result is not trusted: it is confirmed
+// against the bound plan.
 type qualifier struct {
 	*spreader
 	// written has the columns of each table, by its former alias in lower case.
@@ -51,7 +51,8 @@ func (s *spreader) qualify(ctx context.Context, query node) map[string][]string 
 		aliases = append(aliases, text(item, "alias"))
 		items = append(items, q.expand(ctx, item, visible)...)
 	}
-	inWhere := slices.Clone(visible) // a condition on an alias must be able to move too
+	// Let WHERE see the select list's aliases, so that a condition on an alias can be moved too.
+	inWhere := slices.Clone(visible)
 	for _, item := range items {
 		shown = append(shown, text(item, "alias"))
 		if !anywhere(item, isClass("SUBQUERY")) {
@@ -71,8 +72,8 @@ func (s *spreader) qualify(ctx context.Context, query node) map[string][]string 
 	return q.columns
 }
 
-// columnsOf returns the names of the columns of a leaf in a FROM; none if they are unknown. Lateral means that the
-// leaf refers to other tables.
+// columnsOf returns the column names of a leaf in a FROM, or nil if they are unknown. It also reports whether the
+// leaf is lateral, that is, refers to other tables.
 func (s *spreader) columnsOf(ctx context.Context, leaf, from node) (names []string, lateral bool) {
 	if r := s.relations[tableName(leaf)]; r != nil {
 		names = format.NamesOf(r.Columns)
@@ -88,7 +89,8 @@ func (s *spreader) columnsOf(ctx context.Context, leaf, from node) (names []stri
 	return format.NamesOf(columns), err != nil
 }
 
-// from rewrites a part of a FROM, and returns the columns of its star. Before are the columns to its left.
+// from rewrites a part of a FROM, and returns the columns that `*` selects from that part. The `before` argument
+// has the columns of the tables to its left.
 func (q *qualifier) from(ctx context.Context, n, whole node, before []binding) (visible []binding) {
 	if kind(n) != "JOIN" {
 		columns, lateral := q.columnsOf(ctx, n, whole)
@@ -115,8 +117,8 @@ func (q *qualifier) from(ctx context.Context, n, whole node, before []binding) (
 	return append(left, right...)
 }
 
-// writeUsing turns a join's USING or NATURAL into ON. It puts the united columns into left, and returns the rest
-// of right.
+// writeUsing rewrites a join's USING or NATURAL as ON. It stores the merged columns in left, and returns the
+// remaining columns of right.
 func writeUsing(join node, left, right []binding) []binding {
 	using := elements[string](join, "using_columns")
 	if isNatural(join) {
@@ -189,7 +191,7 @@ func (q *qualifier) expand(ctx context.Context, item node, visible []binding) (i
 	return items
 }
 
-// resolve qualifies the columns in v. Hidden are the names that mean something else there.
+// resolve qualifies the columns in v. It skips the names in hidden, which mean something else there.
 func (q *qualifier) resolve(ctx context.Context, v any, visible []binding, hidden []string) {
 	walk(v, func(n node) bool {
 		if parts := names(n); len(parts) > 0 && !hasName(hidden, parts[0]) {
@@ -213,7 +215,8 @@ func (q *qualifier) declared(ctx context.Context, n node) (declared []string) {
 			declared = append(append(declared, alias(leaf)), columns...)
 		}
 	}
-	if class(n) == "LAMBDA" && class(child(n, "expr")) != "CONSTANT" { // j -> 'a' reads JSON
+	// j -> 'a' parses as a lambda, but is JSON's operator.
+	if class(n) == "LAMBDA" && class(child(n, "expr")) != "CONSTANT" {
 		for parameter := range objects(n["lhs"]) {
 			declared = append(declared, names(parameter)...)
 		}

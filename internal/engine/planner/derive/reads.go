@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The functions in this file say what a query over input or batch reads of the input's columns. Where DuckDB's plan
-// can't tell, it reads everything.
+// The functions in this file determine which of the input's columns a query over `input` or `batch` reads. If
+// DuckDB's plan doesn't show that, they assume that the query reads everything.
 
 // Unread returns the columns on which a query's answer doesn't depend.
 func Unread(ctx context.Context, q Querier, query string, in Table) (names []string, err error) {
@@ -25,8 +25,8 @@ func Unread(ctx context.Context, q Querier, query string, in Table) (names []str
 	return names, ctx.Err()
 }
 
-// Droppable returns the Unread columns if the query means the same without them. It doesn't if it names one of
-// them, or counts on the position of a later column.
+// Droppable returns the Unread columns if the query means the same without them. That is not the case if the query
+// names one of them, or relies on the position of a later column.
 func Droppable(ctx context.Context, q Querier, query string, in Table) ([]string, error) {
 	unread, err := Unread(ctx, q, query, in)
 	if len(unread) == 0 || len(unread) == len(in.Columns) || err != nil {
@@ -56,12 +56,13 @@ func Droppable(ctx context.Context, q Querier, query string, in Table) ([]string
 	return unread, nil
 }
 
-// another is the name of a placeholder for any column or field that the sample lacks. Its last byte keeps it apart
-// from real names.
+// another is the name of a placeholder that stands for any column or field missing from the sample. Its last byte
+// distinguishes it from real names.
 const another = "another member\x01"
 
-// Members returns the columns that a query reads whole: it would also read a field of a STRUCT that the sample didn't
-// have. They include the empty name if it would read another column, as `*` does.
+// Members returns the columns that a query reads whole, so that it would also read a STRUCT field that the sample
+// lacks. The result includes the empty name if the query would also read a column that the sample lacks, as `*`
+// does.
 func Members(ctx context.Context, q Querier, query string, in Table) (names []string, err error) {
 	columns, wholes := in.Columns, make([][][]string, len(in.Columns))
 	in.Columns = nil
@@ -84,8 +85,8 @@ func Members(ctx context.Context, q Querier, query string, in Table) (names []st
 	return names, ctx.Err()
 }
 
-// withAnother adds the field another to a STRUCT and to its nested STRUCTs. It also returns the paths through
-// which a query would read an unknown field.
+// withAnother adds the placeholder field `another` to a STRUCT type and to its nested STRUCTs. It also returns the
+// paths through which a query would read an unknown field.
 func withAnother(typ string) (probed string, paths [][]string) {
 	n := reader.ParseNested(typ)
 	if n.Kind != "STRUCT" {
@@ -105,8 +106,8 @@ func withAnother(typ string) (probed string, paths [][]string) {
 	return fmt.Sprintf("STRUCT(%s, %s INTEGER)", strings.Join(fields, ", "), quote(another)), append(paths, []string{another})
 }
 
-// PassedOn returns those of the input's columns that a chain of queries at most copies to its result: no value
-// or row of the result depends on their types. When in doubt, it leaves a column out.
+// PassedOn returns the input columns that a chain of queries either ignores or only copies to its result. No value
+// or row of the result depends on their types. When in doubt, PassedOn leaves a column out.
 func PassedOn(ctx context.Context, q Querier, queries []string, in Table) (names []string, err error) {
 	use := (&deriver{q: q, in: in}).uses(ctx, queries...)
 	for i, c := range in.Columns {
@@ -117,8 +118,8 @@ func PassedOn(ctx context.Context, q Querier, queries []string, in Table) (names
 	return names, ctx.Err()
 }
 
-// uses returns how a chain of queries uses a column of the input, or a field in it. If the chain has no plan that
-// is understood, it computes with all columns.
+// uses returns a function that reports how a chain of queries uses an input column, or a field in it. If the
+// chain's plan is not understood, all columns count as Computed.
 func (d *deriver) uses(ctx context.Context, queries ...string) func(column int, fields ...string) bound.Use {
 	root, err := d.chain(ctx, queries)
 	var plan *bound.Plan
@@ -139,14 +140,15 @@ func (d *deriver) uses(ctx context.Context, queries ...string) func(column int, 
 	}
 }
 
-// chain returns one query for a list of the user's, each of which reads the answer of the one before it.
+// chain combines a list of user queries into one. Each query in the list reads the answer of the previous one.
 func (d *deriver) chain(ctx context.Context, queries []string) (root node, err error) {
 	for _, query := range queries {
 		parsed, err := parse(ctx, d.q, query)
 		if err != nil {
 			return nil, err
 		}
-		if _, _, err := check(parsed, d.in.Others); err != nil { // binding would open the files that it names
+		// Check the query first, because binding it would open any files that it names.
+		if _, _, err := check(parsed, d.in.Others); err != nil {
 			return nil, err
 		}
 		if err := checkSize(parsed); err != nil {

@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// repairs change a node of a copied tree, so that DuckDB prints what the original means. They only keep
-// common queries parallel: a query with any other mistake runs as it is written.
+// repairs modify a node in a copy of a tree, so that DuckDB prints SQL with the original meaning. They exist only
+// to keep common queries parallel. A query that DuckDB misprints in any other way runs as written.
 var repairs = map[string]func(*repairer, node){
 	"names":       (*repairer).keepQuotes,
 	"numbers":     (*repairer).keepNumbers,
@@ -22,10 +22,11 @@ var repairs = map[string]func(*repairer, node){
 	"values":      (*repairer).keepValues,
 }
 
-// repairer holds the pieces of a query that are printed apart. Each has left a marker in its place.
+// repairer holds the pieces of a query that are printed separately. In the tree, a marker replaces each piece.
 type repairer struct{ pieces []piece }
 
-// piece is a part of a query. Edit turns the text of its own query into the text that replaces the marker.
+// piece is a part of a query that is printed as a query of its own. Its edit function turns the printed text into
+// the replacement for the marker.
 type piece struct {
 	marker string
 	query  node
@@ -68,7 +69,8 @@ func (r *repairer) editExpression(e node, edit func(string) string) {
 // selectStar is how DuckDB prints the start of a query for a whole table.
 const selectStar = "SELECT * FROM "
 
-// editTable changes the printed text of a table, and removes the text before it.
+// editTable changes the printed text of a table. It also removes the text `before`, which DuckDB prints in front
+// of the table.
 func (r *repairer) editTable(table node, before string, edit func(string) string) {
 	marker, query := newMarker(), selectNode([]any{star()}, maps.Clone(table))
 	r.pieces = append(r.pieces, piece{before + marker, query, func(s string) string { return edit(strings.TrimPrefix(s, selectStar)) }})
@@ -102,7 +104,8 @@ func (r *repairer) keepNumbers(n node) {
 			return bracketed(s)
 		})
 	case "DECIMAL":
-		if isPlainDecimal(child(n, "value")) { // a query may have thousands, and each piece takes time
+		// Skip the decimals that print correctly: a query may have thousands of them, and each piece takes time.
+		if isPlainDecimal(child(n, "value")) {
 			return
 		}
 		r.editExpression(n, func(s string) string {
@@ -121,7 +124,8 @@ func isPlainDecimal(value node) bool {
 	return scale > 0 && width <= max(scale+1, len(strings.TrimPrefix(string(digits), "-")))
 }
 
-// lacksBrackets reports whether DuckDB prints an expression so that an operator beside it may take a part of it.
+// lacksBrackets reports whether DuckDB prints an expression without brackets, so that an adjacent operator may
+// bind to a part of it.
 func lacksBrackets(e node) bool {
 	return class(e) == "COLLATE" || e["is_operator"] == true && len(list(e, "children")) == 1
 }
@@ -133,7 +137,8 @@ func (r *repairer) bracketOperators(n node) {
 	}
 }
 
-// keepTruthTests keeps IS TRUE and its like. Only they give a constant of type BOOLEAN: the word true is a cast.
+// keepTruthTests preserves IS TRUE and similar tests. Only these tests produce a constant of type BOOLEAN, because
+// the literal true is parsed as a cast.
 func (r *repairer) keepTruthTests(n node) {
 	value := child(child(n, "right"), "value")
 	if text(child(value, "type"), "id") != "BOOLEAN" || class(child(n, "left")) != "CAST" {
@@ -147,7 +152,7 @@ func (r *repairer) keepTruthTests(n node) {
 	r.editExpression(n, func(s string) string { return fmt.Sprintf("(%s %s %t)", s, test, value["value"]) })
 }
 
-// bracketJoins keeps the brackets of a NATURAL JOIN (b JOIN c), and of a join that is the source of a PIVOT.
+// bracketJoins keeps the brackets in `a NATURAL JOIN (b JOIN c)`, and around a join that is the source of a PIVOT.
 func (r *repairer) bracketJoins(n node) {
 	for _, key := range []string{"right", "source"} {
 		if kind(child(n, key)) == "JOIN" {

@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// splitRows splits a SELECT whose rows the batches make. The merge may remove duplicates, sort or limit. It
-// replaces the target by the merge.
+// splitRows splits a SELECT that doesn't aggregate. The batches produce its rows, and the merge may remove
+// duplicates, sort or limit. splitRows replaces the target with the merge.
 func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*workpb.Column) (*Derivation, error) {
 	m, err := s.bound.Modifiers()
 	if err := because(cmp.Or(err, s.plan.CheckAnswer())); err != nil {
@@ -42,9 +42,9 @@ func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*workpb.Colu
 
 const errOrder = unsplittable("its sort keys can't be selected without changing their meaning")
 
-// addSortKeys returns the plan's sort keys as terms over a partial's columns, of which the first n are the
-// answer's. For the other keys, it adds terms of ORDER BY to the select list of rows. The plan of rows then says
-// which column is which key.
+// addSortKeys returns the plan's sort keys as terms over a partial's columns. The first n of these columns belong
+// to the answer. For sort keys that are not in the answer, addSortKeys appends ORDER BY terms to the select list
+// of the query `rows`, and uses that query's plan to match columns with keys.
 func (d *deriver) addSortKeys(ctx context.Context, s *spot, rows node, m bound.Modifiers, n int) (orders []sortTerm, err error) {
 	var plan *bound.Plan
 	if slices.ContainsFunc(m.Orders, func(key bound.SortKey) bool { return key.Column < 0 }) {
@@ -68,16 +68,17 @@ func (d *deriver) addSortKeys(ctx context.Context, s *spot, rows node, m bound.M
 	return orders, nil
 }
 
-// unselectedTerms returns copies of the terms of ORDER BY that may give the sort keys which the answer lacks.
+// unselectedTerms returns copies of the ORDER BY terms that may provide the sort keys missing from the answer.
 func unselectedTerms(query node, keys []bound.SortKey) (items []any) {
 	for _, m := range nodes(query, "modifiers") {
 		terms := nodes(m, "orders")
 		for i, term := range terms {
-			if len(terms) == len(keys) && keys[i].Column >= 0 { // otherwise a term stands for several keys
+			// If the lengths differ, a term stands for several keys, so terms and keys can't be paired.
+			if len(terms) == len(keys) && keys[i].Column >= 0 {
 				continue
 			}
 			e := child(term, "expression")
-			if class(e) == "COLLATE" { // the merge applies it
+			if class(e) == "COLLATE" { // the merge applies the collation
 				e = child(e, "child")
 			}
 			items = append(items, copyOf(e))
@@ -94,8 +95,8 @@ func firstRows(m bound.Modifiers) int64 {
 	return m.Limit + max(m.Offset, 0)
 }
 
-// firstRecords returns how many records are enough for a query that can't be bound yet. It knows only
-// `SELECT columns FROM input LIMIT n OFFSET m`, whose meaning needs no binder.
+// firstRecords returns how many records are enough for a query that can't be bound yet. It recognizes only `SELECT
+// columns FROM input LIMIT n OFFSET m`, which can be understood without binding.
 func firstRecords(query node) (enough *int64, limited bool) {
 	modifiers := nodes(query, "modifiers")
 	if query["type"] != "SELECT_NODE" || len(modifiers) != 1 || modifiers[0]["type"] != "LIMIT_MODIFIER" {
@@ -121,14 +122,14 @@ func firstRecords(query node) (enough *int64, limited bool) {
 	if err != nil {
 		return nil, true
 	}
-	return new(int64(max(limit+offset, 1))), true // one record shows the columns
+	return new(int64(max(limit+offset, 1))), true // at least one record is needed to learn the columns
 }
 
-// constantText returns the value of a constant as text. Other expressions give no number.
+// constantText returns the value of a constant as text. For other expressions, the text doesn't parse as a number.
 func constantText(e node) string { return fmt.Sprint(child(e, "value")["value"]) }
 
-// tail writes ORDER BY, LIMIT and OFFSET for a FROM named made. Without that name, a sort key could mean an alias
-// of the user's.
+// tail writes ORDER BY, LIMIT and OFFSET for a FROM whose alias is `made`. Without that qualifier, a sort key
+// could refer to one of the user's aliases.
 func tail(orders []sortTerm, limit, offset int64) (sql string) {
 	if len(orders) > 0 {
 		sql = " ORDER BY " + printTerms("made.", orders)
@@ -142,7 +143,7 @@ func tail(orders []sortTerm, limit, offset int64) (sql string) {
 	return sql
 }
 
-// rowName names column i of a partial. The first n are the answer's, and the others are sort keys.
+// rowName names column i of a partial. The first n columns belong to the answer, and the rest are sort keys.
 func rowName(i, n int) string {
 	if i < n {
 		return fmt.Sprintf("__c%d", i)

@@ -50,7 +50,7 @@ func (c *comparison) sameFields(a, b node) bool {
 	return true
 }
 
-// isDefault reports whether a field may be missing with this value.
+// isDefault reports whether v is a default value, which is equivalent to a missing field.
 func isDefault(v any) bool {
 	items, isList := v.([]any)
 	return v == nil || v == "" || v == false || isList && len(items) == 0
@@ -63,9 +63,11 @@ func isIgnored(n, reparsed node, key string) bool {
 		return true
 	case "materialized": // see keepMaterialized
 		return true
-	case "alias": // DuckDB prints an expression's alias wherever it counts
+	case "alias": // DuckDB prints an expression's alias wherever it matters
 		return class(n) != "" && reparsed[key] == ""
-	case "cast_type": // A rewrite may mix trees of both formats. The user's own casts were compared before it.
+	// A rewrite may mix trees of both formats, so the types can't be compared. The user's own casts were already
+	// compared before the rewrite.
+	case "cast_type":
 		return isNewerType(child(n, key)) != isNewerType(child(reparsed, key))
 	}
 	return false

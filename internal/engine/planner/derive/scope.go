@@ -7,16 +7,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// scope writes the expressions of a SELECT over its FROM alone, and equal ones alike. It decides nothing: what it
-// writes is confirmed against the bound plan.
+// scope rewrites the expressions of a SELECT to refer only to its FROM, and spells equal expressions the same way.
+// The result is not trusted: it is confirmed against the bound plan.
 type scope struct {
 	// base has the column names of the FROM, in lower case.
 	base map[string]bool
-	// tables are the names of the FROM's tables. Shared are the columns that several of them may have.
+	// tables are the names of the FROM's tables. shared are the columns that may occur in several of these tables.
 	tables, shared map[string]bool
-	// ambiguous are the shared columns that no join unites.
+	// ambiguous are the shared columns that no join merges into one.
 	ambiguous map[string]bool
-	// items is the select list. Aliases has their indexes by lower-case alias.
+	// items is the select list. aliases maps each lower-case alias to the index of its item.
 	items   []node
 	aliases map[string]int
 }
@@ -39,7 +39,7 @@ func newScope(n node, base []*workpb.Column) *scope {
 	return s
 }
 
-// addTables notes the tables of a FROM, and the columns that its joins unite.
+// addTables records the tables of a FROM, and the columns that its joins merge.
 func (s *scope) addTables(from node) {
 	switch {
 	case isTable(from) || kind(from) == "SUBQUERY":
@@ -65,11 +65,11 @@ func plainName(n node) string {
 // name. A column hides an alias of the same name.
 func (s *scope) resolve(e node) node { return s.expand(copyOf(e), len(s.items), nil) }
 
-// item resolves an item of the select list, which sees only the earlier ones.
+// item resolves item i of the select list. An item can refer only to earlier items.
 func (s *scope) item(i int) node { return s.expand(copyOf(s.items[i]), i, nil) }
 
-// expand resolves e in place. Visible is how many items it sees, and hidden are the parameters of the
-// lambdas around it.
+// expand resolves e in place. The expression can refer to the first `visible` items of the select list. The names
+// in hidden are the parameters of the enclosing lambdas.
 func (s *scope) expand(e node, visible int, hidden []string) node {
 	return rewriteNode(e, func(n node) (node, bool) {
 		switch class(n) {
@@ -93,7 +93,8 @@ func (s *scope) expand(e node, visible int, hidden []string) node {
 	})
 }
 
-// nameFields writes out the names that a struct's fields take from columns, which will be renamed.
+// nameFields adds explicit names to struct fields that are implicitly named after columns, because the columns
+// will be renamed.
 func nameFields(call node) {
 	arguments := nodes(call, "children")
 	switch functionName(call) {

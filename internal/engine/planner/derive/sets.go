@@ -8,8 +8,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The grouping sets of ROLLUP and CUBE have no key in common. So a large merge copies each partial row for each set,
-// with NULL for the keys outside of it. A plain GROUP BY over the copies can then be exchanged.
+// The grouping sets of ROLLUP and CUBE have no key in common. So a large merge copies each partial row once per
+// set, with NULL for the keys that are not in the set. A plain GROUP BY over the copies can then be exchanged.
 
 // setName is the column with the number of a copy's grouping set, from 1.
 const setName = "__set"
@@ -17,7 +17,7 @@ const setName = "__set"
 // hasArray reports whether a column has a fixed-size array, which DuckDB's CASE can't return.
 func hasArray(c *workpb.Column) bool { return arraySize.MatchString(c.GetType()) }
 
-// copiesSets reports whether the merge copies rows in place of GROUPING SETS.
+// copiesSets reports whether the merge copies rows instead of using GROUPING SETS.
 func (g *grouping) copiesSets() bool { return g.sets != nil && g.spot.largeGroups }
 
 // mergeSets returns a query for the keys, the combined parts and the values of GROUPING in all sets.
@@ -56,7 +56,8 @@ func (g *grouping) mergeTotal(partials string, keys []*workpb.Column) string {
 	return g.combined(g.withoutRepeats(partials, nil), nulls, g.mergedIn([][]int{nil}, "1"))
 }
 
-// mergedIn returns the aggregates of distinct values, and the values of GROUPING in the set with a number.
+// mergedIn returns the select items for the aggregates of distinct values and for the GROUPING calls. The number
+// argument is the SQL for the current set's number.
 func (g *grouping) mergedIn(sets [][]int, number string) []string {
 	items := slices.Clone(g.merged)
 	for i, arguments := range g.groupings {
@@ -65,7 +66,8 @@ func (g *grouping) mergedIn(sets [][]int, number string) []string {
 	return items
 }
 
-// groupingValue returns an expression for GROUPING of some keys, in the set with a number.
+// groupingValue returns an expression for GROUPING(keys). The number argument is the SQL for the current set's
+// number.
 func groupingValue(keys []int, sets [][]int, number string) string {
 	values := make([]string, len(sets))
 	for i, set := range sets {

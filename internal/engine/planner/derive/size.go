@@ -8,9 +8,9 @@ const (
 	maxReads = 100_000
 )
 
-// checkSize refuses common queries that grow exponentially during planning, such as a chain
-// of aliases that each use the previous one twice. The expansion can't be interrupted.
-// Sizes are floats, which don't wrap around.
+// checkSize refuses the common kinds of queries that grow exponentially during planning, such as a chain of
+// aliases that each use the previous one twice. They are refused in advance because the expansion can't be
+// interrupted. Sizes are floats, so that they don't overflow.
 func checkSize(queries []any) error {
 	written := 0.0
 	walk(queries, func(node) bool { written++; return true })

@@ -9,9 +9,10 @@ import (
 // of the lowest 1 in the rest is its rank. A register keeps the highest rank.
 const sketched = "approx_count_distinct"
 
-// takeSketch carries the distinct pairs of register and rank, as 64 * register + rank. A billion values have about
-// 1,500 of them. The estimate is Ertl's ("New cardinality estimation algorithms for HyperLogLog sketches", 2017),
-// and so equals DuckDB's. DuckDB's own EXPORT_STATE has no bound plan.
+// takeSketch splits approx_count_distinct. The partial holds the distinct pairs of register and rank, encoded as
+// 64 * register + rank. A billion values yield about 1,500 pairs. The merge uses Ertl's estimator ("New
+// cardinality estimation algorithms for HyperLogLog sketches", 2017), so its result equals DuckDB's. DuckDB's own
+// EXPORT_STATE can't be used, because it has no bound plan.
 func (p *parts) takeSketch(a *aggregate) {
 	rest := fmt.Sprintf("(CAST(hash(%s) >> 6 AS BIGINT) | %d)", a.args[0], int64(1)<<58)
 	pair := fmt.Sprintf("64 * CAST(hash(%s) & 63 AS SMALLINT) + bit_count(xor(%[2]s, %[2]s - 1))", a.args[0], rest)

@@ -31,8 +31,8 @@ func printTerms(prefix string, terms []sortTerm) string {
 	return strings.Join(texts, ", ")
 }
 
-// rangeTypes are the types whose sort keys are known to be in the order of ORDER BY, also in lists, structs and
-// maps. TestEveryTypeAsAKey has each of them.
+// rangeTypes are the types whose sort keys are known to sort in the same order as ORDER BY, even inside lists,
+// structs and maps. TestEveryTypeAsAKey covers each of them.
 var rangeTypes = []string{
 	"BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT", "UHUGEINT",
 	"BIGNUM", "FLOAT", "DOUBLE", "DECIMAL", "VARCHAR", "JSON", "BLOB", "BIT", "UUID", "ENUM", "DATE", "TIME", "TIME_NS",
@@ -80,9 +80,9 @@ func (r *Relation) sortKey(terms []sortTerm) string {
 	return SortKey(arguments...)
 }
 
-// SortKey returns an expression for a BLOB that sorts like some values. The arguments are pairs of a
-// value and a quoted order, such as 'ASC NULLS LAST'. The empty string at the end keeps DuckDB from
-// returning a short key as an integer.
+// SortKey returns an expression for a BLOB that sorts in the same order as the given values. The arguments are
+// pairs of a value and a quoted order, such as 'ASC NULLS LAST'. SortKey appends an empty string, which keeps
+// DuckDB from returning a short key as an integer.
 func SortKey(arguments ...string) string {
 	return "create_sort_key(" + strings.Join(arguments, ", ") + ", '', 'ASC NULLS LAST')"
 }

@@ -10,18 +10,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// spot is the SELECT that is split into a partial and a merge.
+// spot describes the target: the SELECT that is split into a partial and a merge.
 type spot struct {
 	target node
-	// outside are the WITH queries around the target that it needs, in order.
+	// outside are the enclosing WITH queries that the target needs, in order.
 	outside []node
-	// absorbed are the WITH queries that went into the target.
+	// absorbed are the WITH queries that became part of the target.
 	absorbed []string
 	// root means that the target is the whole query.
 	root bool
 	// largeGroups means that the distinct values of one group, or the groups of all grouping sets, may be too many for one batch.
 	largeGroups bool
-	// plan is the bound plan of the target alone, and bound the target in it.
+	// plan is the bound plan of the target as a standalone query, and bound is the target's SELECT in that plan.
 	plan  *bound.Plan
 	bound *bound.Select
 }
@@ -31,18 +31,18 @@ func rootSpot(query node, plan *bound.Plan) *spot {
 	return &spot{target: query, root: true, plan: plan, bound: plan.Select()}
 }
 
-// errMisplaced is for input in a recursive query, or outside a FROM.
+// errMisplaced is returned if `input` is read in a recursive query, or outside a FROM.
 const errMisplaced = unsplittable("input is read in a place that is not understood")
 
-// findSpot finds the SELECT to split: the first one around input that does more than treat each row separately,
-// or else the last one that is reached through subqueries in FROM and WITH queries. Plan is that of the whole
-// query; nil if it is not understood.
+// findSpot finds the SELECT to split. It starts at `input` and moves outwards, through subqueries in FROM and
+// through WITH queries. It returns the first SELECT that does more than treat each row separately, or else the
+// last SELECT that it reaches. The plan argument is the whole query's plan, or nil if that is not understood.
 func (d *deriver) findSpot(ctx context.Context, root node, plan *bound.Plan) (*spot, error) {
 	from := find(root, isData)[0]
 	if err := checkPlace(root, from); err != nil {
 		return nil, err
 	}
-	var with *spot // the WITH query that from reads; nil for a table or a subquery
+	var with *spot // the WITH query that `from` reads; nil for a table or a subquery
 	var absorbed []string
 	for {
 		at := selectOf(from)
@@ -53,7 +53,7 @@ func (d *deriver) findSpot(ctx context.Context, root node, plan *bound.Plan) (*s
 		rowwise, err := d.bindSpot(ctx, s, plan)
 		if s.plan != nil && !rowwise {
 			if err != nil && with != nil && !s.bound.Windows {
-				return with, nil // the batches can at least filter
+				return with, nil // split the WITH query instead, so that the batches at least filter
 			}
 			return s, err
 		}
@@ -70,7 +70,7 @@ func (d *deriver) findSpot(ctx context.Context, root node, plan *bound.Plan) (*s
 	}
 }
 
-// checkPlace returns why no part of a query can be cut out as SQL of its own; nil if one can.
+// checkPlace returns an error if no part of the query can be cut out as standalone SQL.
 func checkPlace(root node, input *place) error {
 	ctes := cteNames(root)
 	for _, name := range slices.Sorted(maps.Keys(ctes)) {
@@ -117,8 +117,9 @@ func selectOf(table *place) *place {
 	return nil
 }
 
-// readerOf returns the place in a FROM that reads a SELECT: its subquery, or the only use of its WITH query,
-// with that query's name. It returns nil if there is no such place.
+// readerOf returns the place in a FROM that reads a SELECT. That is either the subquery that contains the SELECT,
+// or the only reference to its WITH query, whose name readerOf returns too. It returns nil if there is no such
+// place.
 func readerOf(root node, query *place) (reader *place, with string) {
 	if query.key != "node" {
 		return nil, ""
@@ -139,8 +140,10 @@ func readerOf(root node, query *place) (reader *place, with string) {
 
 // neededBy returns the outer WITH queries that a query reads, in order.
 func neededBy(query *place) []node {
-	var entries []node // in its scope
-	var inside node    // the latest WITH query on the way up, which sees only the earlier ones
+	var entries []node // the WITH queries in scope
+	// inside is the WITH query that the walk left most recently. It can see only the earlier entries of its
+	// clause.
+	var inside node
 	for at := query.parent; at != nil; at = at.parent {
 		if at.key == "map" {
 			inside = at.node
@@ -170,7 +173,7 @@ func sameNode(a, b node) bool {
 // alone returns a copy of the target as a query of its own.
 func (s *spot) alone() node { return prependWith(copyOf(s.target), s.outside) }
 
-// forget removes the WITH queries that went into the target.
+// forget removes the WITH queries that became part of the target.
 func (s *spot) forget(root node) {
 	for n := range objects(root) {
 		if ctes := child(n, "cte_map"); ctes != nil {

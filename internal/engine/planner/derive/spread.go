@@ -29,17 +29,17 @@ type spreader struct {
 	*deriver
 	fleet  Fleet
 	stages []*Stage
-	// divided has the tables that stand for a part of another table, until their stage is emitted.
+	// divided holds the placeholder tables that stand for a part of another table, until their stage is emitted.
 	divided map[string]division
-	names   int // that were made
+	names   int // the number of names generated so far
 }
 
 // maxStages limits the stages of one query.
 const maxStages = 200
 
-// Spread divides a query into stages that run on many machines, with exchanges between them. The last
-// stage gives the answer, in ResultColumns. Tables are the input, and then the other tables.
-// If the query can't be spread, there are no stages, and the reason says why.
+// Spread divides a query into stages that run on many machines, with exchanges between them. The last stage gives
+// the answer, with ResultColumns. The tables argument lists the input first, and then the other tables. If the
+// query can't be spread, Spread returns no stages, and a reason.
 func (of *Derivation) Spread(ctx context.Context, q Querier, tables []*Relation, fleet Fleet) (stages []*Stage, reason string, err error) {
 	if of.tree == "" {
 		return nil, "", nil
@@ -78,7 +78,7 @@ func firstLine(err error) string {
 	return line
 }
 
-// whole plans a user's query. With copies, it first stores a copy of each table.
+// whole plans a user's query. If copies is set, it first stores a copy of each table.
 func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation, copies bool) ([]*Stage, error) {
 	root, err := parseOne(ctx, s.q, of.tree)
 	if err != nil {
@@ -116,7 +116,7 @@ func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation
 // maxInlined limits the tables that a query reads when its WITH queries are inlined.
 const maxInlined = 300
 
-// checkSpread returns why a query must stay as it is written; nil if it can be spread.
+// checkSpread returns an error if a query must stay as written, and so can't be spread.
 func checkSpread(root node, plan *bound.Plan) error {
 	switch {
 	case anywhere(root, func(n node) bool { return kind(n) == "RECURSIVE_CTE_NODE" }):
@@ -131,13 +131,14 @@ func checkSpread(root node, plan *bound.Plan) error {
 	return nil
 }
 
-// plan adds the stages that a query needs first, and returns the stage that answers it. The query
-// has no WITH, and is consumed.
+// plan adds the stages that a query needs first, and returns the stage that answers it. The query must have no
+// WITH clause, and the caller must not use it afterwards.
 func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 	if !s.readsLarge(query) {
 		return s.oneBatch(ctx, query, s.whySmall())
 	}
-	written := query // a set operation must not become its own subquery
+	// Keep the original query, because a set operation must not be stored as a subquery of itself.
+	written := query
 	query, err := s.asSelect(ctx, query)
 	if err == nil {
 		err = s.prepare(ctx, query)
@@ -156,7 +157,7 @@ func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 	return nil, err
 }
 
-// whySmall returns the reason for one batch over small tables.
+// whySmall returns the explanation for running a query over small tables as one batch.
 func (s *spreader) whySmall() string {
 	if slices.ContainsFunc(s.stages, func(stage *Stage) bool { return stage.Measure != nil && stage.Measure.Bytes == 0 }) {
 		return "its tables count as small, unless an earlier stage measures a large result and plans again"
@@ -164,7 +165,7 @@ func (s *spreader) whySmall() string {
 	return "its tables are small"
 }
 
-// prepare stores the parts of a SELECT that are computed first, however the rest is divided.
+// prepare stores the parts of a SELECT that are computed first regardless of how the rest is divided.
 func (s *spreader) prepare(ctx context.Context, query node) error {
 	if err := s.rewriteNotIn(ctx, query); err != nil {
 		return err
@@ -172,8 +173,8 @@ func (s *spreader) prepare(ctx context.Context, query node) error {
 	return s.storeSubqueries(ctx, query)
 }
 
-// exceedsSlot reports whether some bytes are too many for one batch, so that a feature needs its plan with more
-// stages. If tables of any size count as large, they do so here too.
+// exceedsSlot reports whether the given size is too large for one batch, so that a feature needs its plan with
+// more stages. If Fleet.Large is 0, every size is too large.
 func (s *spreader) exceedsSlot(feature string, bytes int64) bool {
 	if s.fleet.Force != nil {
 		return s.fleet.Force.tries(feature)
@@ -191,7 +192,8 @@ func (s *spreader) divide(ctx context.Context, query node) (*Stage, error) {
 	return s.followFirst(ctx, query, ways, cannot)
 }
 
-// followFirst plans a SELECT in the first of some ways that works. Cannot is the error if there are none.
+// followFirst plans a SELECT in the first of the given ways that works. If the list is empty, it returns the error
+// `cannot`.
 func (s *spreader) followFirst(ctx context.Context, query node, ways []way, cannot error) (*Stage, error) {
 	before, failed := len(s.stages), map[top]bool{}
 	for _, w := range ways {
@@ -294,8 +296,8 @@ func (stage *Stage) give(columns []*workpb.Column) {
 	stage.Result = columns
 }
 
-// add appends stages to the plan, and returns the table of their outputs. The stages' columns must
-// be ready for Arrow.
+// add appends stages to the plan, and returns the table of their outputs. The stages' columns must already have
+// types that Arrow carries.
 func (s *spreader) add(columns []*workpb.Column, stages ...*Stage) (*Relation, error) {
 	if s.stages = append(s.stages, stages...); len(s.stages) >= maxStages {
 		return nil, unsplittable(fmt.Sprintf("it would need more than %d stages", maxStages))
@@ -305,7 +307,7 @@ func (s *spreader) add(columns []*workpb.Column, stages ...*Stage) (*Relation, e
 	return r, nil
 }
 
-// carry is add for stages whose columns still have their own types.
+// carry is like add, but first casts the stages' columns to types that Arrow carries.
 func (s *spreader) carry(columns []*workpb.Column, stages ...*Stage) (*Relation, error) {
 	columns = distinctNames(columns)
 	wire, err := wired(columns)

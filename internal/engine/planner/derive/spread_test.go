@@ -39,7 +39,7 @@ func openFleet(t *testing.T) *fleet {
 	return f
 }
 
-// use makes tables of the database the job's tables.
+// use makes the named database tables the job's tables.
 func (f *fleet) use(bytes map[string]int64, names ...string) {
 	f.tables = nil
 	for _, name := range names {
@@ -143,7 +143,7 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 		f.t.Fatal(err)
 	}
 	for i, name := range format.NamesOf(last.Result) {
-		got.columns[i][0] = name // a table has no repeated names
+		got.columns[i][0] = name // restore the name: a table can't have duplicate names
 	}
 	return got
 }
@@ -161,7 +161,8 @@ func (f *fleet) part(stage *Stage, r Read, p, n int, output func(*Stage) string)
 		items = append(items, r.restored(c.GetName())+" AS "+quote(c.GetName()))
 	}
 	from := "(" + outputs[0] + ")"
-	if len(outputs) > 1 { // only a table keeps their order
+	// Store the outputs in a table, because only a table keeps their order.
+	if len(outputs) > 1 {
 		from = "united" + r.Name
 		f.exec("CREATE OR REPLACE TABLE " + from + " AS " + strings.Join(outputs, " UNION ALL "))
 	}
@@ -174,8 +175,8 @@ func (f *fleet) part(stage *Stage, r Read, p, n int, output func(*Stage) string)
 	return fmt.Sprintf("SELECT %s FROM (SELECT *, %s AS __batch FROM %s t) WHERE __batch = %d", strings.Join(items, ", "), number, from, p)
 }
 
-// hashedBatch returns an expression that is p for the rows that batch p of n gets of a hashed read. If the stage
-// allows it, every partition is split, and the reads take turns to be divided.
+// hashedBatch returns an expression that equals p for the rows of a hashed read that batch p of n gets. If the
+// stage allows splitting, every partition is split, and the reads take turns being the divided one.
 func hashedBatch(stage *Stage, r Read, p, n int) string {
 	splits := slices.DeleteFunc(append([]Read{stage.Input}, stage.Tables...), func(r Read) bool { return !r.MaySplit })
 	if len(splits) == 0 {
@@ -245,7 +246,7 @@ func TestSpreadUsesMeasuredSizes(t *testing.T) {
 	}
 }
 
-// TestSpreadEveryWay runs the cases in which distributed engines have gone wrong.
+// TestSpreadEveryWay runs cases that other distributed engines have got wrong.
 func TestSpreadEveryWay(t *testing.T) {
 	longtest.Skip(t)
 	f := openFleet(t)
@@ -298,7 +299,7 @@ func TestSpreadEveryWay(t *testing.T) {
 		"WITH b AS (SELECT * FROM b WHERE w > 9) SELECT count(*) FROM input JOIN b USING (k) JOIN b AS again ON again.s = input.s",
 		"SELECT coalesce(n, '07') FROM (SELECT DISTINCT NULL AS n, k FROM input) JOIN b USING (k)",
 		`WITH "Ä" AS (FROM input), "ä" AS (FROM b) SELECT count(*) FROM "Ä"`,
-		// Each of these subqueries could have other rows in each batch.
+		// Each of these subqueries could return different rows in each batch.
 		"WITH r AS (SELECT id, random() AS x FROM input) SELECT count(*) FROM r a JOIN r b USING (id) WHERE a.x = b.x",
 		"SELECT count(DISTINCT x) FROM input, (SELECT random() AS x FROM c WHERE id = 0)",
 		"SELECT count(DISTINCT x) FROM input, (SELECT random() AS x)",

@@ -68,7 +68,7 @@ func (g *grouping) takeParts() error {
 	return nil
 }
 
-// typesOf describes expressions over the FROM.
+// typesOf returns the columns that the given expressions over the FROM produce.
 func (g *grouping) typesOf(ctx context.Context, items []node) ([]*workpb.Column, error) {
 	if len(items) == 0 {
 		return nil, nil
@@ -88,7 +88,7 @@ func (g *grouping) selecting(items []node) node {
 	return n
 }
 
-// queries writes the partial and the combine, and replaces the target by the merge.
+// queries builds the partial query and the combine query, and replaces the target with the merge.
 func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	partial, err := g.partial(ctx)
 	if err != nil {
@@ -151,7 +151,7 @@ func (g *grouping) mergeGroups(partials string, keys []string) string {
 	return g.combined(g.withoutRepeats(partials, keys), keys, more) + by
 }
 
-// withoutRepeats leaves one row for each distinct value of a group, if the merge counts them apart.
+// withoutRepeats reduces the partials to one row per group and distinct value, if countsApart is true.
 func (g *grouping) withoutRepeats(partials string, keys []string) string {
 	if !g.countsApart() {
 		return partials
@@ -196,7 +196,7 @@ func (g *grouping) partial(ctx context.Context) (string, error) {
 	return head + strings.Join(slices.Concat(values, exprs), ", ") + rest + groupBy(len(g.keys)+len(values)), nil
 }
 
-// groupBy groups by the first n columns, by their numbers.
+// groupBy returns a GROUP BY clause for the first n columns, by position.
 func groupBy(n int) string {
 	if n == 0 {
 		return ""
@@ -208,8 +208,8 @@ func groupBy(n int) string {
 	return " GROUP BY " + strings.Join(terms, ", ")
 }
 
-// combined returns a query over partials, without its GROUP BY. It selects the keys, the combined
-// parts, and more aggregates.
+// combined returns a query over partials, without its GROUP BY. It selects the keys, the combined parts, and the
+// aggregates in `more`.
 func (g *grouping) combined(partials string, keys, more []string) string {
 	items := slices.Clone(keys)
 	for _, p := range g.parts.list {

@@ -9,15 +9,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// One stage has one key. A query that needs several stores a part of a FROM first, with the conditions on it and
-// the keys that the rest computes from it. The rest is then planned in the same way. The part is written as a
-// subquery (nest.go), and is used only if the query's bound plan keeps its meaning.
+// A stage can be divided by only one key. A query that needs several keys first stores a part of its FROM,
+// together with that part's conditions and the keys that the rest of the query computes from it. The rest is then
+// planned in the same way. The part is written as a subquery (nest.go), and is used only if the query's bound plan
+// keeps its meaning.
 
-// tableNumber is the field in which a table keeps its number in the bound plan while it moves.
+// tableNumber is the field of a table's node that holds the table's number in the bound plan while tables are
+// reordered.
 const tableNumber = "query_location"
 
-// divideInSteps is divide for a query that may need several keys. It fails if the largeSubquery of the query as
-// it is written should be stored first.
+// divideInSteps is like divide, for a query that may need several keys. It fails if it would be better to first
+// store the largeSubquery of the original query, `written`.
 func (s *spreader) divideInSteps(ctx context.Context, query, written node) (*Stage, error) {
 	if !s.readsLarge(query) {
 		return s.divide(ctx, query)
@@ -44,7 +46,7 @@ func (s *spreader) divideInSteps(ctx context.Context, query, written node) (*Sta
 	return s.followFirst(ctx, query, ways[heavy:], cannot)
 }
 
-// planAs plans a rewritten query, with the column names of the written one.
+// planAs plans a rewritten query, and gives it the column names of the original query, `written`.
 func (s *spreader) planAs(ctx context.Context, query, written node) (*Stage, error) {
 	columns, err := s.describe(ctx, written, nil)
 	if err != nil {
@@ -57,12 +59,12 @@ func (s *spreader) planAs(ctx context.Context, query, written node) (*Stage, err
 	return stage, err
 }
 
-// rewriting is a copy of a query that is changed in place, and the plan of the original.
+// rewriting holds a copy of a query, which is modified in place, and the plan of the original.
 type rewriting struct {
 	*spreader
 	root     node
 	original *bound.Plan
-	bytes    []int64 // of each table's columns that the query uses
+	bytes    []int64 // for each table, the size of the columns that the query uses
 }
 
 // storeSubjoin adds the stages for a part of a query, and returns the rest; nil if no part helps.
@@ -157,8 +159,8 @@ func (r *rewriting) pushFilters(ctx context.Context, j *joined) {
 	}
 }
 
-// wholeJoins returns the subjoins that have all tables of a SELECT: with all of its large subqueries in WHERE,
-// with one subquery, and with none.
+// wholeJoins returns the subjoins that contain all tables of a SELECT, in this order: the subjoin with all large
+// subqueries in WHERE, the subjoins with a single subquery, and the subjoin with no subquery.
 func (s *spreader) wholeJoins(g *joinGraph) (parts []subjoin) {
 	var tests []int
 	for i, c := range whereOf(g.query) {
@@ -179,7 +181,8 @@ func (s *spreader) wholeJoins(g *joinGraph) (parts []subjoin) {
 	return append(parts, subjoin{tables: g.tables})
 }
 
-// storePart stores a subjoin, and makes the query read it. It changes nothing if that is wrong or useless.
+// storePart stores a subjoin, and makes the query read it. It changes nothing if storing would be incorrect or
+// useless.
 func (r *rewriting) storePart(ctx context.Context, g *joinGraph, part subjoin) bool {
 	written, before := maps.Clone(g.query), len(r.stages)
 	for _, place := range part.tables {
@@ -200,13 +203,13 @@ func (r *rewriting) storePart(ctx context.Context, g *joinGraph, part subjoin) b
 	return false
 }
 
-// isWorthStoring reports whether a subjoin does more than filter a table, which each exchange does anyway.
+// isWorthStoring reports whether a subjoin does more than filter a table. Every exchange filters its table anyway.
 func isWorthStoring(inner node) bool {
 	from := child(inner, "from_table")
 	return len(tablesBelow(inner)) > 1 || !isTable(from) && !isBare(child(child(from, "subquery"), "node"))
 }
 
-// storeUsed is store for the subquery of a subjoin. It stores only the columns that the query uses.
+// storeUsed is like store, for the subquery of a subjoin. It stores only the columns that the query uses.
 func (r *rewriting) storeUsed(ctx context.Context, g *joinGraph, part subjoin, inner node) error {
 	columns, err := r.describe(ctx, inner, nil)
 	if err != nil {

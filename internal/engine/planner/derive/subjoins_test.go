@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// withoutBroadcasts runs a query on slots in whose memory no table fits, and returns its stages.
+// withoutBroadcasts runs a query on slots with too little memory for any table, and returns its stages.
 func (f *fleet) withoutBroadcasts(query string, d *Derivation, want *answer) []*Stage {
 	f.t.Helper()
 	stages, _ := f.spread(d, Fleet{Partitions: 2, MemoryBytes: 1})

@@ -40,8 +40,8 @@ func replaceTable(table, query node) {
 	overwrite(table, ref)
 }
 
-// inline replaces the WITH queries in a query by subqueries. Outer are the entries in scope, by name.
-// An entry with several readers is stored first, unless it only filters and projects one table.
+// inline replaces the WITH queries in a query by subqueries. The outer argument has the WITH queries in scope, by
+// name. A WITH query with several readers is stored first, unless it only filters and projects one table.
 func (s *spreader) inline(ctx context.Context, query node, outer map[string]node) error {
 	scope := map[string]node{}
 	maps.Copy(scope, outer)
@@ -66,7 +66,8 @@ func (s *spreader) inline(ctx context.Context, query node, outer map[string]node
 			if err := s.store(ctx, body); err != nil {
 				return err
 			}
-			s.relations[tableName(child(body, "from_table"))].awaitsKey = false // another reader may see its order
+			// Don't let one reader sort the table by a key, because another reader may depend on its order.
+			s.relations[tableName(child(body, "from_table"))].awaitsKey = false
 		}
 		scope[name] = child(entry, "value")
 	}
@@ -112,9 +113,9 @@ func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
 	return outer, nil
 }
 
-// storeSubqueries stores the subqueries that are better computed once, or whose rows could differ
-// from batch to batch. The last layer of windows, INTERSECT and EXCEPT over large tables stay, since the
-// query around them may have the same key.
+// storeSubqueries stores the subqueries that are better computed once, or whose rows could differ from batch to
+// batch. It doesn't store the last layer of windows, or INTERSECT and EXCEPT over large tables, because the
+// enclosing query may use the same key.
 func (s *spreader) storeSubqueries(ctx context.Context, query node) error {
 	for _, sub := range subqueriesOf(query) {
 		do := s.storeSubqueries
@@ -226,7 +227,8 @@ func (s *spreader) storeUnmeasured(ctx context.Context, query node) (*Relation, 
 // measure returns the measured size of a table; 0 if its stages have not run yet.
 func (s *spreader) measure(r *Relation) int64 {
 	for _, table := range s.relations {
-		table.awaitsKey = false // the stages so far must not depend on the size
+		// Freeze the existing stages, because they must not depend on the measured size.
+		table.awaitsKey = false
 	}
 	earlier := 0
 	for _, stage := range s.stages {
@@ -241,8 +243,9 @@ func (s *spreader) measure(r *Relation) int64 {
 	return 0
 }
 
-// branches plans a query as one last stage, or as one for each side of a UNION ALL. They give the
-// columns. It also returns a bound on the size of their outputs, which is 0 for a few rows.
+// branches plans a query as one final stage, or as one final stage for each side of a UNION ALL. The stages output
+// the given columns. branches also returns an upper bound on the size of their outputs, which is 0 if there are
+// only a few rows.
 func (s *spreader) branches(ctx context.Context, query node, columns []*workpb.Column) (stages []*Stage, bytes int64, err error) {
 	if !isUnion(query) || query["setop_all"] != true || hasModifiers(query) || !hasTables(query) || !s.readsLarge(query) {
 		if !s.givesFewRows(ctx, query) {
@@ -275,7 +278,7 @@ func (s *spreader) branches(ctx context.Context, query node, columns []*workpb.C
 	return stages, bytes, nil
 }
 
-// giveByName gives a stage some columns by their names. The columns that it lacks are NULL.
+// giveByName makes a stage output the given columns, matched by name. Columns that the stage lacks are NULL.
 func (stage *Stage) giveByName(columns []*workpb.Column) {
 	items := make([]string, len(columns))
 	for i, c := range columns {

@@ -10,9 +10,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The time keys time_buckets and session_start are keys of GROUP BY that no function could compute: a record
-// is in several hopping windows, and its session depends on other records. A SELECT with a time key is cut into
-// its records (FROM and WHERE) and its groups, and SQL between the two assigns the windows.
+// The time keys, time_buckets and session_start, are GROUP BY keys that no ordinary function could compute: a
+// record belongs to several hopping windows, and its session depends on other records. A SELECT with a time key is
+// cut into two parts, its records (FROM and WHERE) and its groups. SQL inserted between the two parts assigns the
+// windows.
 const (
 	hopKey     = "time_buckets"
 	sessionKey = "session_start"
@@ -27,14 +28,15 @@ var Macros = map[string]string{
 	sessionKey: placeholder(sessionKey, "gap INTERVAL", "gap"),
 }
 
-// placeholder calls time_bucket only to get a clear error for a time of the wrong type.
+// placeholder returns the macro definition for a time key. It calls time_bucket only to get a clear error if the
+// time has the wrong type.
 func placeholder(name, parameters, lengths string) string {
 	return fmt.Sprintf("CREATE MACRO IF NOT EXISTS %s(%s, ts) AS "+
 		"CASE WHEN CAST(concat(time_bucket(to_seconds(1), ts), %s, %s) AS BOOLEAN) THEN ts + to_seconds(0) END",
 		name, parameters, quoteText(": "+name+misplacedTimeKey), lengths)
 }
 
-// readTimeKey returns the parts of a placeholder; no name for another node.
+// readTimeKey returns the parts of a placeholder. The name is empty if n is not a placeholder.
 func readTimeKey(n node) (name string, lengths []node, time node) {
 	checks := nodes(n, "case_checks")
 	if len(checks) != 1 {
@@ -76,15 +78,16 @@ type timeGroups struct {
 	time      node
 	// records is the query for the SELECT's records. Its first columns are the keys.
 	records node
-	// keys are the names of the keys. The first is the window's start, and a session's second is its end in
-	// microseconds. In records, they describe a record's newest window, or a session of only that record.
+	// keys are the names of the keys. The first key is the window's start. For a session, the second key is its
+	// end in microseconds. In the `records` query, these keys describe a record's newest window, or a session that
+	// consists of only that record.
 	keys []string
 }
 
 // expandTimeKeys rewrites a query into one without time keys.
 func (d *deriver) expandTimeKeys(ctx context.Context, root node) error {
 	hasKey := func(n node) bool { return contains([]any{n["select_list"], n["group_expressions"]}, isTimeKey) }
-	for { // Each turn removes one key, and copies subqueries.
+	for { // Each iteration removes one time key, and copies subqueries.
 		found := find(root, hasKey)
 		if len(found) == 0 {
 			return refuseTimeKeys(root)
@@ -141,7 +144,8 @@ func (d *deriver) cutRecords(ctx context.Context, s *spot) (*timeGroups, error) 
 		terms = append(terms, column(name))
 	}
 	for i, key := range g.keys {
-		// GROUP BY ALL also has keys that follow from the time key, such as a window's end.
+		// Skip the keys that are computed from the time key, such as a window's end. GROUP BY ALL includes such
+		// keys.
 		if !contains(key, isTimeKey) && class(key) != "CONSTANT" {
 			name := fmt.Sprint("__key", i)
 			t.keys, terms, items = append(t.keys, name), append(terms, copyOf(key)), append(items, aliased(copyOf(key), name))
@@ -220,12 +224,12 @@ func (d *deriver) micros(ctx context.Context, interval string) int64 {
 	return n
 }
 
-// regroup makes the target group all of input by some terms.
+// regroup rewrites the target to read all of `input` and to group by the given terms.
 func (g *grouping) regroup(terms []any, results []*workpb.Column) {
 	var items, set []any
 	for i := range g.items {
 		item := g.item(i)
-		if len(results) == len(g.items) { // otherwise it unnests a struct
+		if len(results) == len(g.items) { // the lengths differ if an item unnests a struct
 			item["alias"] = results[i].GetName()
 		}
 		items = append(items, item)
@@ -274,13 +278,14 @@ func (g *grouping) overRecords(timeKey node) (items []node) {
 	return items
 }
 
-// newestStart returns the start of the last hopping window that has a time.
+// newestStart returns the start of the last hopping window that contains the given time.
 func (t *timeGroups) newestStart(time string) string {
 	return fmt.Sprintf("time_bucket(to_microseconds(%d), %s)", t.hop, time)
 }
 
-// assign returns the rows of a query with the windows in their keys: once for each hopping window, or with the
-// bounds of their session. The rows are records or partials. Rows without a time have the window NULL.
+// assign returns a query that fills in the window keys of `rows`, which are records or partials. For hopping
+// windows, it repeats each row once per window. For sessions, it sets the bounds of the row's session. Rows
+// without a time get a NULL window.
 func (t *timeGroups) assign(rows string, keys []string) string {
 	if t.name == hopKey {
 		return fmt.Sprintf("SELECT * REPLACE (%s - to_microseconds(%d * unnest(range(CASE WHEN %[1]s IS NULL THEN 1 ELSE %[3]d END))) AS %[1]s) FROM (%[4]s)",

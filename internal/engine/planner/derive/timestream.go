@@ -11,8 +11,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// closingName is the partials' last column, which decides when they close: the start of a hopping window, or the
-// last second in which a record could join a session. Only Combine over all partials finds a session's true end.
+// closingName is the name of the partials' last column, which decides when a partial's window closes. It holds the
+// start of a hopping window, or the last second in which a record could join a session. A session's true end is
+// known only after Combine has run over all partials.
 const closingName = "__closing"
 
 // secondOf rounds microseconds down to a second.

@@ -13,7 +13,7 @@ type Traits struct {
 	ReadsClock bool
 	// Recursive means that it has a recursive WITH query.
 	Recursive bool
-	// Rescans means that it may scan its input more than once.
+	// Rescans means that the query may scan its input more than once.
 	Rescans bool
 	// SetsSeed means that it calls setseed.
 	SetsSeed bool
@@ -21,9 +21,11 @@ type Traits struct {
 	Volatile bool
 	// Filters means that it may drop records.
 	Filters bool
-	// Joins means that it has a join or a subquery in an expression. Both may change the order of the records.
+	// Joins means that the query has a join, or a subquery in an expression. Both may change the order of the
+	// records.
 	Joins bool
-	// Arranges means that its outermost SELECT sorts or groups, so that it doesn't pass on the order of the records.
+	// Arranges means that the outermost SELECT sorts or groups, so the query doesn't preserve the order of the
+	// records.
 	Arranges bool
 }
 

@@ -47,8 +47,9 @@ func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	return queries, keepMaterialized(ctx, q, query, queries)
 }
 
-// keepMaterialized copies MATERIALIZED and NOT MATERIALIZED into trees with volatile functions, whose values depend
-// on them. Only DuckDB's newer format has them. WITH queries are matched by name, which checkReprint confirms.
+// keepMaterialized copies the hints MATERIALIZED and NOT MATERIALIZED into trees that call volatile functions,
+// because the hints affect these functions' values. Only DuckDB's newer format includes the hints. WITH queries
+// are matched by name, and checkReprint confirms the result.
 func keepMaterialized(ctx context.Context, q Querier, query string, trees []any) error {
 	if !strings.Contains(fold(query), "materialized") || !anywhere(trees, isVolatile) {
 		return nil
@@ -68,7 +69,7 @@ func keepMaterialized(ctx context.Context, q Querier, query string, trees []any)
 	return err
 }
 
-// byteOffset converts the position of a syntax error, which counts characters.
+// byteOffset converts the position of a syntax error from characters to bytes.
 func byteOffset(query string, position int) int {
 	if characters := []rune(query); position > 0 && position <= len(characters) {
 		return len(string(characters[:position]))
@@ -105,10 +106,13 @@ func serialize(ctx context.Context, q Querier, texts ...string) ([]node, error) 
 
 const serializeCall = "json_serialize_sql(CAST(? AS VARCHAR))"
 
-// serializeNewer returns a document in DuckDB's newer format. A cast to an ENUM, and PivotValues, have a tree only there.
+// serializeNewer returns a document in DuckDB's newer format. Only that format can represent PivotValues and casts
+// to an ENUM.
 func serializeNewer(ctx context.Context, q Querier, text string) (node, error) {
 	const form = "SET storage_compatibility_version = "
-	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	// Changing and restoring the setting must not be interrupted, because the next job reuses this DuckDB
+	// instance.
+	uninterrupted := context.WithoutCancel(ctx)
 	if _, err := q.Rows(uninterrupted, form+"'v1.5.0'"); err != nil {
 		return nil, err
 	}
@@ -128,7 +132,7 @@ func decode(encoded string) (document node, err error) {
 	return document, nil
 }
 
-// evaluate returns the values of an expression with one parameter, with one call of DuckDB.
+// evaluate evaluates an expression with one parameter for each of the arguments, in a single call to DuckDB.
 func evaluate(ctx context.Context, q Querier, expression string, arguments []string) ([]string, error) {
 	if len(arguments) == 0 {
 		return nil, nil
@@ -269,8 +273,8 @@ func plainStar(e node) bool {
 	return e["expr"] == nil && len(list(e, "replace_list")) == 0 && len(list(e, "rename_list")) == 0
 }
 
-// fold returns a name in lower case as DuckDB compares it: only ASCII letters change. With any other
-// rule, a name could pass for a table here, and for a file in DuckDB.
+// fold lower-cases a name as DuckDB does when comparing names: only ASCII letters change. With any other rule,
+// this package could take a name for a table while DuckDB takes it for a file.
 var fold = sqlname.Fold
 
 var sameName = sqlname.Equal
@@ -281,7 +285,7 @@ func lower(n node, key string) string { return fold(text(n, key)) }
 // withQueries returns the entries of a query's WITH clause.
 func withQueries(n node) []node { return nodes(child(n, "cte_map"), "map") }
 
-// prependWith puts copies of WITH queries before those of a query, and returns the query.
+// prependWith inserts copies of the entries at the start of a query's WITH clause, and returns the query.
 func prependWith(query node, entries []node) node {
 	query["cte_map"] = node{"map": append(copyValue(listOf(entries)).([]any), list(child(query, "cte_map"), "map")...)}
 	return query

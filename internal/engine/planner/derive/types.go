@@ -19,7 +19,7 @@ var plainTypes = map[string]bool{
 	"TIMESTAMP_MS": true, "TIMESTAMP_NS": true,
 }
 
-// textTypes are the types that Arrow lacks, and whose text gives the same value back.
+// textTypes are the types that Arrow lacks, but that survive a round trip through text.
 var textTypes = map[string]bool{
 	"HUGEINT": true, "UHUGEINT": true, "BIGNUM": true, "UUID": true, "BIT": true,
 	"TIME": true, "TIME_NS": true, "TIME WITH TIME ZONE": true, "INTERVAL": true, "JSON": true,
@@ -41,8 +41,8 @@ func wired(columns []*workpb.Column) (out []*workpb.Column, err error) {
 	return out, err
 }
 
-// Carry adapts a query whose answer another query reads. It returns the columns as the next query
-// declares them, with distinct names, and as Arrow carries them.
+// Carry adapts a query whose answer another query reads. It returns the adapted query and two lists of columns:
+// `seen` as the next query declares them, with unique names, and `wire` as Arrow carries them.
 func Carry(query string, columns []*workpb.Column) (carrying string, seen, wire []*workpb.Column, err error) {
 	seen = distinctNames(columns)
 	if wire, err = wired(seen); !sameTypes(columns, wire) || !sameNames(columns, wire) {
@@ -51,8 +51,8 @@ func Carry(query string, columns []*workpb.Column) (carrying string, seen, wire 
 	return query, seen, wire, err
 }
 
-// ForText adapts a query whose answer is written as text. DuckDB spells its intervals, because Arrow can't
-// hold the longest.
+// ForText adapts a query whose answer is written as text. It lets DuckDB format the intervals, because Arrow can't
+// hold the longest intervals.
 func ForText(query string, columns []*workpb.Column) (showing string, shown []*workpb.Column) {
 	for _, c := range columns {
 		shown = append(shown, &workpb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {

@@ -7,8 +7,9 @@ import (
 	"slices"
 )
 
-// RowByRow returns a query over `input` as one over `batch`, if it treats each row alone whatever the columns are.
-// Otherwise it returns "". It knows only `SELECT expressions FROM input WHERE condition`, also nested.
+// RowByRow rewrites a query over `input` to read `batch`, if the query treats each row independently whatever the
+// columns are. Otherwise it returns "". It recognizes only `SELECT expressions FROM input WHERE condition`,
+// possibly nested.
 func RowByRow(ctx context.Context, q Querier, query string) (string, error) {
 	queries, err := parse(ctx, q, query)
 	if errors.Is(err, ErrNoTree) {
@@ -59,7 +60,8 @@ func callsAggregate(ctx context.Context, q Querier, expressions []any) (bool, er
 	isWellKnown := func(name string) bool {
 		return slices.Contains([]string{"count_star", "count", "sum", "avg", "min", "max"}, name)
 	}
-	if found := slices.ContainsFunc(called, isWellKnown); found || len(called) == 0 { // the catalog is slow
+	// Avoid querying the catalog if possible, because that is slow.
+	if found := slices.ContainsFunc(called, isWellKnown); found || len(called) == 0 {
 		return found, nil
 	}
 	functions, err := q.Rows(ctx, `SELECT DISTINCT lower(function_name), lower(coalesce(macro_definition, ''))

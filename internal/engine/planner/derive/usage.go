@@ -9,21 +9,21 @@ import (
 type Usage struct {
 	// Names has the columns that the query may read, and other names in its expressions.
 	Names []string
-	// Passes means that the answer has all other columns unchanged, except the Dropped ones. Otherwise the query
-	// ignores them.
+	// Passes means that the answer includes all columns that are not in Names unchanged, except for those in
+	// Dropped. If it is false, the query ignores such columns.
 	Passes  bool
 	Dropped []string
 	// ReadsMembers means that it may name a member of a STRUCT.
 	ReadsMembers bool
-	// ReadsAmbiguous means that a name has another meaning if its column is missing: it is also an alias, or it
-	// is user, for which DuckDB has a function.
+	// ReadsAmbiguous means that a name would mean something else if its column were missing. This happens if the
+	// name is also an alias, or if it is `user`, which is also a DuckDB function.
 	ReadsAmbiguous bool
 	// TakesFirst means that it needs only the first records.
 	TakesFirst bool
 }
 
-// UsageOf returns the usage of a query; nil if it may read columns that it doesn't name. It knows only a SELECT from
-// input, or from another such SELECT.
+// UsageOf returns the usage of a query, or nil if the query may read columns that it doesn't name. It recognizes
+// only a SELECT from `input`, or from another such SELECT.
 func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 	queries, err := parse(ctx, q, query)
 	if err != nil || len(queries) > 1 {
@@ -78,13 +78,14 @@ func readsAlias(query node) bool {
 	return false
 }
 
-// addNames adds the names in a node. It returns those of the column that the node refers to.
+// addNames adds the names in a node to u.Names. It returns the parts of the column name that the node refers to.
 func (u *Usage) addNames(n node) (path []string) {
 	path = folded(append(names(n), text(n, "catalog"), text(n, "schema"))) // x.lower() has the schema x
-	if len(path) > 0 && path[0] == "main" && class(n) == "FUNCTION" {      // the parser's own calls
+	if len(path) > 0 && path[0] == "main" && class(n) == "FUNCTION" {      // the parser qualifies the calls that it generates
 		u.Names, path = append(u.Names, "main"), path[1:]
 	}
-	u.Names = slices.Concat(u.Names, path, folded([]string{text(n, "alias"), text(n, "column")})) // RENAME has columns
+	// The field "column" occurs in RENAME.
+	u.Names = slices.Concat(u.Names, path, folded([]string{text(n, "alias"), text(n, "column")}))
 	return path
 }
 
@@ -102,7 +103,8 @@ func isMember(n node) bool {
 	return byText || kind(n) == "STRUCT_EXTRACT" || functionName(n) == "struct_extract"
 }
 
-// selectsOf returns a SELECT and those that it reads, down to the one that reads input; nil for other queries.
+// selectsOf returns a SELECT and its nested SELECTs, down to the one that reads `input`. It returns nil for other
+// queries.
 func selectsOf(query node) (layers []node) {
 	for kind(query) == "SELECT_NODE" && len(withQueries(query)) == 0 {
 		table := child(query, "from_table")
@@ -116,8 +118,9 @@ func selectsOf(query node) (layers []node) {
 	return nil
 }
 
-// passingStars returns the stars of a SELECT whose columns only go to its answer. It makes a star of the
-// row in unnest(struct_update(__record, …)), with which the Python package sets a column whether or not it exists.
+// passingStars returns the stars of a SELECT whose columns are only copied to its answer. It also rewrites the row
+// in unnest(struct_update(__record, …)) as a star. The Python package uses that form to set a column whether or
+// not the column exists.
 func passingStars(query node) (stars []node) {
 	usesAll := func(n node) bool {
 		return kind(n) == "DISTINCT_MODIFIER" || anywhere(n["orders"], func(e node) bool { return class(e) == "CONSTANT" })
@@ -125,7 +128,9 @@ func passingStars(query node) (stars []node) {
 	if anywhere(query["modifiers"], usesAll) || len(list(query, "group_sets")) > 0 || query["aggregate_handling"] != "STANDARD_HANDLING" {
 		return nil
 	}
-	mayRename := false // an earlier item may have any column's name, so a star's x may become x_1
+	// mayRename is set once an earlier item could have any column's name. A later star's column x might then
+	// become x_1.
+	mayRename := false
 	for _, item := range nodes(query, "select_list") {
 		row := argumentOf(argumentOf(item, "unnest"), "struct_update")
 		if plainName(row) == "__record" && len(list(item, "children")) == 1 {
@@ -143,7 +148,7 @@ func passingStars(query node) (stars []node) {
 	return stars
 }
 
-// argumentOf returns the first argument of a call; nil if it isn't one of the function.
+// argumentOf returns the first argument of a call, or nil if it is not a call of the given function.
 func argumentOf(call node, function string) node {
 	if arguments := nodes(call, "children"); functionName(call) == function && len(arguments) > 0 {
 		return arguments[0]

@@ -8,11 +8,11 @@ import (
 	"strings"
 )
 
-// Partials carry the arguments of aggregates such as count(DISTINCT x) as further keys. Several arguments in one
-// row would make a row for each of their combinations. So each record is copied: copy i has only argument i,
-// and copy 0 feeds the other aggregates. Arguments of one type share a column.
+// Partials carry the arguments of aggregates such as count(DISTINCT x) as additional keys. If several such
+// arguments were in one row, each combination of their values would need a row. So each record is copied instead:
+// copy i has only argument i, and copy 0 feeds the other aggregates. Arguments of the same type share a column.
 
-// copyName is the column with the number of a record's copy.
+// copyName is the name of the column that numbers the copies of a record.
 const copyName = "__copy"
 
 // distinctValue is an argument whose distinct values the partials carry.
@@ -59,15 +59,17 @@ func (g *grouping) findValues() error {
 
 // mayCopy reports whether records can be copied. Without an exchange by values, copies only add work.
 func (g *grouping) mayCopy() bool {
-	// A star in WHERE would see the copy's number, and random() would decide on each copy separately.
+	// The copies must all pass or all fail WHERE. But a star there would see the copy's number, and random() would
+	// be evaluated for each copy separately.
 	copiesDiffer := contains(g.spot.target["where_clause"], isClass("STAR")) || anywhere(g.spot.target, isVolatile)
 	return g.countsApart() && !copiesDiffer && !slices.ContainsFunc(g.values, distinctValue.hasArray)
 }
 
-// countsApart reports whether the merge removes repeated values in a subquery, which can be spread
-// by these values. An aggregate without keys has nothing else to be spread by.
+// countsApart reports whether the merge removes duplicate values in a separate subquery. That subquery can be
+// divided among batches by these values. An aggregate without keys could not be divided otherwise.
 func (g *grouping) countsApart() bool {
-	if g.in.Grows && len(g.values) > 1 { // only copies can carry them
+	// Several distinct values can be carried from run to run only as copies.
+	if g.in.Grows && len(g.values) > 1 {
 		return g.sets == nil
 	}
 	if len(g.values) == 0 || g.relations == nil {
@@ -78,13 +80,14 @@ func (g *grouping) countsApart() bool {
 
 // valueName returns the name of the partials' column for a value.
 func (g *grouping) valueName(v distinctValue) string {
-	if g.in.Grows { // a later run may have other types
+	// Don't share columns by type, because the types may differ in a later run.
+	if g.in.Grows {
 		return fmt.Sprint("__d", slices.Index(g.values, v))
 	}
 	return fmt.Sprint("__d", slices.IndexFunc(g.values, func(other distinctValue) bool { return other.typ == v.typ }))
 }
 
-// valueNames returns the keys that the partials have for the distinct values.
+// valueNames returns the names of the partials' key columns that hold the distinct values.
 func (g *grouping) valueNames() (names []string) {
 	for _, v := range g.values {
 		if name := g.valueName(v); !slices.Contains(names, name) {
@@ -110,7 +113,7 @@ func (g *grouping) takeDistinct(a *aggregate, index int) {
 	g.merged = append(g.merged, fmt.Sprintf("%s(%s) AS %s", a.name, argument, a.final))
 }
 
-// valueItems returns the items of the partial for valueNames.
+// valueItems returns the partial's select items for the columns of valueNames.
 func (g *grouping) valueItems() (items []string) {
 	for _, name := range g.valueNames() {
 		var cases []string

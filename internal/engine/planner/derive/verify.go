@@ -8,7 +8,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// enumStatement matches the statements that run before a PIVOT. The group is the query inside.
+// enumStatement matches the statements that run before a PIVOT. Its capture group is the inner query.
 var enumStatement = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP TYPE \w+ AS ENUM \((.*)\)$`)
 
 // Verify applies the rules for a user's query to a step that another worker has derived.
@@ -46,8 +46,8 @@ func Verify(ctx context.Context, q Querier, step *workpb.SqlStep) error {
 }
 
 var (
-	// quotedText matches a quoted name, or a string without a prefix such as E, which would
-	// change its escapes.
+	// quotedText matches a quoted name or a plain string. It doesn't match a string with a prefix such as E,
+	// because the prefix changes how escapes work.
 	quotedText = regexp.MustCompile(`"[^"\x00]*"|\B'[^'\x00]*'`)
 	typeText   = regexp.MustCompile(`^[\w ,()\[\]]*$`)
 )

@@ -13,9 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// reach appends the virtual columns that a query needs to its tables. A query needs one if DuckDB can't bind
-// it without, so a column, alias or table of the user's keeps its name. Reach then rewrites the tree, so that
-// `*` and similar forms leave the virtual columns out.
+// reach appends the virtual columns that a query needs to the query's tables. A virtual column is needed only if
+// DuckDB can't bind the query without it, so a user's column, alias or table of the same name takes precedence.
+// reach then rewrites the tree so that `*` and similar forms omit the virtual columns.
 func (d *deriver) reach(ctx context.Context, queries []any) error {
 	named := d.mentionedVirtual(queries)
 	d.setVirtual(named)
@@ -44,8 +44,8 @@ func without(columns []*workpb.Column, c *workpb.Column) []*workpb.Column {
 	return slices.DeleteFunc(slices.Clone(columns), func(other *workpb.Column) bool { return other == c })
 }
 
-// keepAliases takes a virtual column from each SELECT that has an alias of its name, if only other parts of
-// the query need the column.
+// keepAliases hides the virtual column c from each SELECT that has an alias of the same name, provided that the
+// query still binds without the column there.
 func (d *deriver) keepAliases(ctx context.Context, queries []any, c *workpb.Column) {
 	isAlias := func(item node) bool { return sameName(text(item, "alias"), c.GetName()) }
 	for _, at := range find(queries, func(n node) bool { return slices.ContainsFunc(nodes(n, "select_list"), isAlias) }) {
@@ -58,7 +58,7 @@ func (d *deriver) keepAliases(ctx context.Context, queries []any, c *workpb.Colu
 	}
 }
 
-// binds reports whether DuckDB finds all names of some queries. It consumes them.
+// binds reports whether DuckDB can resolve all names in the queries. The caller must not use the trees afterwards.
 func (d *deriver) binds(ctx context.Context, queries []any) bool {
 	inventValues(queries)
 	return d.hideAll(ctx, queries) == nil && !slices.ContainsFunc(queries, func(query any) bool {
@@ -105,7 +105,8 @@ func tablesIn(from node) []node {
 	return nil
 }
 
-// mentions reports whether v spells a name where it may mean a column. A NATURAL JOIN may mean any.
+// mentions reports whether name occurs in v in a place where it may refer to a column. A NATURAL JOIN may refer to
+// any column.
 func mentions(v any, name string) bool {
 	return anywhere(v, func(n node) bool {
 		has := func(key string) bool { return hasName(elements[string](n, key), name) }
@@ -119,13 +120,13 @@ func hasName(names []string, name string) bool {
 	return slices.ContainsFunc(names, func(s string) bool { return sameName(s, name) })
 }
 
-// hide keeps the virtual columns out of what n derives from all columns of its tables.
+// hide keeps the virtual columns out of the constructs in n that use all columns of a table, such as `*`.
 func (d *deriver) hide(ctx context.Context, t any, n node) error {
 	tables := tablesOf(n)
 	switch {
 	case len(tables) == 0 || len(d.virtual) == 0:
 	case kind(n) == "PIVOT":
-		// It groups by all columns that it doesn't name.
+		// A PIVOT groups by all columns that it doesn't name, so pass it only the virtual columns that it names.
 		parts := maps.Clone(n)
 		delete(parts, "source")
 		enclose(child(n, "source"), slices.DeleteFunc(slices.Clone(d.virtual), func(c *workpb.Column) bool { return !mentions(parts, c.GetName()) }))
@@ -134,7 +135,7 @@ func (d *deriver) hide(ctx context.Context, t any, n node) error {
 	case kind(n) == "SELECT_NODE":
 		for _, table := range tables {
 			if slices.ContainsFunc(elements[string](table, "column_name_alias"), d.isVirtual) {
-				enclose(table, nil) // another column has the name
+				enclose(table, nil) // a column alias has the name of a virtual column
 			} else if err := d.leaveOut(ctx, t, n, table); err != nil {
 				return err
 			}
@@ -143,7 +144,7 @@ func (d *deriver) hide(ctx context.Context, t any, n node) error {
 	return nil
 }
 
-// enclose replaces a FROM by a SELECT of `*` and of some virtual columns.
+// enclose replaces a FROM with a subquery that selects `*` and the given virtual columns.
 func enclose(from node, virtual []*workpb.Column) {
 	inner := maps.Clone(from)
 	items := []any{star()}
@@ -165,7 +166,7 @@ var expressions = []string{"select_list", "where_clause", "group_expressions", "
 func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 	for _, item := range nodes(n, "select_list") {
 		if text(item, "alias") == "" && d.isVirtual(plainName(item)) {
-			item["alias"] = names(item)[0] // DuckDB names them as the query does
+			item["alias"] = names(item)[0] // DuckDB names the column as the query spells it
 		}
 	}
 	err := d.writeRows(ctx, t, n, table)
@@ -174,7 +175,8 @@ func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 			if class(e) == "STAR" && err == nil {
 				err = d.exclude(ctx, e, alias(table))
 			}
-			// The position could be that of a virtual column, or of a column after it. In ORDER BY, it is the answer's.
+			// Refuse a position that could refer to a virtual column, or to a column after it. In ORDER BY,
+			// positions refer to the answer's columns, so they are safe.
 			if class(e) == "POSITIONAL_REFERENCE" && number(e["index"]) > len(d.in.Columns) && key != "modifiers" {
 				err = at(e, "a query that reads %s can't name this column by its position: write its name", d.virtual[0].GetName())
 			}
@@ -203,8 +205,9 @@ func (d *deriver) writeRows(ctx context.Context, t any, n, table node) error {
 	return nil
 }
 
-// rowUses returns the places in a SELECT where a table's name means its row, and not a column, an alias or a
-// lambda's parameter. There, a struct of all columns gives the same plan.
+// rowUses returns the places in a SELECT where a table's name refers to its whole row, rather than to a column, an
+// alias or a lambda's parameter. It tests each place by substituting a struct of all columns, which must give the
+// same plan.
 func (d *deriver) rowUses(ctx context.Context, t any, n, table node) ([]*place, error) {
 	uses := find(n, func(e node) bool { return sameName(plainName(e), alias(table)) })
 	if len(uses) == 0 {
@@ -230,7 +233,8 @@ func (d *deriver) rowUses(ctx context.Context, t any, n, table node) ([]*place, 
 	}), nil
 }
 
-// likelyRowUses keeps the uses of a table's name in a SELECT's expressions, unless a column has that name.
+// likelyRowUses is the fallback for rowUses if the query has no plan. It returns the uses of the table's name in
+// the SELECT's expressions, unless a column has that name too.
 func (d *deriver) likelyRowUses(ctx context.Context, t any, n, table node, uses []*place) ([]*place, error) {
 	uses = slices.DeleteFunc(uses, func(at *place) bool {
 		for at.parent.parent != nil {
@@ -248,7 +252,7 @@ func (d *deriver) likelyRowUses(ctx context.Context, t any, n, table node, uses 
 	return uses, nil
 }
 
-// rowOf returns a struct of a table's first columns.
+// rowOf returns a struct expression with the given leading columns of a table.
 func (d *deriver) rowOf(ctx context.Context, table node, columns []*workpb.Column) (node, error) {
 	fields := format.NamesOf(columns)
 	copy(fields, elements[string](table, "column_name_alias"))
@@ -271,7 +275,8 @@ func (d *deriver) exclude(ctx context.Context, star node, table string) error {
 		if !slices.ContainsFunc(d.virtual, func(c *workpb.Column) bool { return matches(pattern, c.GetName()) }) {
 			return nil
 		}
-		// A lambda matches the pattern against the names that an inner star leaves.
+		// Use a lambda, which matches the pattern against the names that remain after an inner star has excluded
+		// the virtual columns.
 		e, err := expression(ctx, d.q, "COLUMNS(lambda name: regexp_matches(name, "+quoteText(pattern)+"))")
 		if err != nil {
 			return err
@@ -299,7 +304,8 @@ func matches(pattern, name string) bool {
 // joinUsing rewrites a NATURAL JOIN as a join with USING. It matches the columns of `*` on the left
 // with any on the right.
 func (d *deriver) joinUsing(ctx context.Context, t any, join node) error {
-	join["ref_type"] = "CROSS" // so that describing its sides doesn't rewrite it again
+	// Mark the join as CROSS for now, so that describing its sides doesn't rewrite it again.
+	join["ref_type"] = "CROSS"
 	left, err := d.columnsOf(ctx, t, child(join, "left"))
 	if err != nil {
 		return err

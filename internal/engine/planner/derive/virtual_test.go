@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// TestVirtual answers queries over files as DuckDB does, whose readers have the
-// virtual column filename. $ stands for the files.
+// TestVirtual checks that queries over files give the same answers as in DuckDB, whose readers have the virtual
+// column `filename`. $ stands for the files.
 func TestVirtual(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -127,7 +127,7 @@ func TestVirtualColumnsTakeNoPosition(t *testing.T) {
 	}
 }
 
-// A query that DuckDB can answer without a virtual column has that answer.
+// If DuckDB can answer a query without a virtual column, the virtual column must not change that answer.
 func TestVirtualColumnsHideNoName(t *testing.T) {
 	w := openWorld(t)
 	w.exec(`CREATE TABLE input AS FROM (VALUES (1, 'x'), (2, 'y')) t(a, k); CREATE TABLE u AS SELECT 1 AS a, 'x' AS filename`)

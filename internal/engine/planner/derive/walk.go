@@ -13,7 +13,7 @@ func walk(v any, visit func(n node) bool) {
 		if !visit(v) {
 			return
 		}
-		var room [8]string // on the stack
+		var room [8]string // keeps the keys on the stack
 		for _, k := range childKeys(v, room[:0]...) {
 			walk(v[k], visit)
 		}
@@ -24,7 +24,8 @@ func walk(v any, visit func(n node) bool) {
 	}
 }
 
-// childKeys returns the sorted keys under which an object may hold other objects. It appends them to an empty list.
+// childKeys returns the sorted keys under which n may hold other objects. It appends them to keys, which must be
+// empty.
 func childKeys(n node, keys ...string) []string {
 	for k, v := range n {
 		_, isObject := v.(node)
@@ -47,7 +48,7 @@ func objects(v any) iter.Seq[node] {
 	}
 }
 
-// walkHere is walk without subqueries.
+// walkHere is like walk, but doesn't enter subqueries.
 func walkHere(v any, visit func(n node) bool) {
 	walk(v, func(n node) bool {
 		if class(n) == "SUBQUERY" {
@@ -60,8 +61,8 @@ func walkHere(v any, visit func(n node) bool) {
 	})
 }
 
-// rewrite replaces objects in v from the top down. Replace returns the new object, and whether its
-// children stay as they are.
+// rewrite replaces objects in v from the top down. The replace function returns the new object, and true if its
+// children should be left unchanged.
 func rewrite(v any, replace func(n node) (node, bool)) any {
 	switch v := v.(type) {
 	case node:
@@ -85,7 +86,7 @@ func rewrite(v any, replace func(n node) (node, bool)) any {
 
 func rewriteNode(n node, replace func(n node) (node, bool)) node { return rewrite(n, replace).(node) }
 
-// contains reports whether an object in v satisfies is, outside of subqueries.
+// contains reports whether the predicate is true for any object in v. It doesn't look into subqueries.
 func contains(v any, is func(n node) bool) bool {
 	found := false
 	walkHere(v, func(n node) bool {
@@ -95,7 +96,7 @@ func contains(v any, is func(n node) bool) bool {
 	return found
 }
 
-// anywhere reports whether an object in v satisfies is, also in subqueries.
+// anywhere is like contains, but also looks into subqueries.
 func anywhere(v any, is func(n node) bool) bool {
 	for n := range objects(v) {
 		if is(n) {
@@ -117,16 +118,16 @@ func tableName(n node) string { return lower(n, "table_name") }
 type place struct {
 	node   node
 	parent *place // nil for the root
-	key    string // under which the parent holds the object, directly or in a list
+	key    string // the parent's field that holds the object, directly or in a list
 }
 
-// within reports whether the object or one of its ancestors is of a kind.
+// within reports whether the object or one of its ancestors is of the given kind.
 func (p *place) within(of string) bool {
 	return p != nil && (kind(p.node) == of || p.parent.within(of))
 }
 
-// withClauses yields the WITH queries that a place can read, clause by clause from the innermost. A WITH query
-// reads those before it in its clause.
+// withClauses yields the WITH queries that are visible at a place, one clause at a time, innermost first. A WITH
+// query can see only the earlier queries of its own clause.
 func (p *place) withClauses() iter.Seq[[]node] {
 	return func(yield func([]node) bool) {
 		for at := p; at.parent != nil; at = at.parent {
@@ -142,7 +143,7 @@ func (p *place) withClauses() iter.Seq[[]node] {
 	}
 }
 
-// find returns the places of all objects in v that satisfy is, in the order of walk.
+// find returns the places of all objects in v for which the predicate is true, in the order of walk.
 func find(v any, is func(n node) bool) (found []*place) {
 	var visit func(v any, parent *place, key string)
 	visit = func(v any, parent *place, key string) {

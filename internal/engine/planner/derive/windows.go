@@ -14,7 +14,7 @@ import (
 
 // Groups describes a query that a stream can answer group by group, or window by window.
 type Groups struct {
-	// Keys is how many of a partial's first columns identify its group.
+	// Keys is the number of leading columns that identify a partial's group.
 	Keys int
 	// Window is the key that rises with the records' time; nil if there is none.
 	Window *Window
@@ -23,18 +23,21 @@ type Groups struct {
 // Window is a key like time_bucket(INTERVAL '10 s', ts). Times are in microseconds since
 // 1970.
 type Window struct {
-	// Kind says how records fall into windows. If they hop, In and Of give a time's oldest window.
+	// Kind says how records are assigned to windows. For hopping windows, In and Of give the oldest window that
+	// contains a time.
 	Kind workpb.WindowKind
-	// Time is the time of a record, and In the start of its window: expressions over `batch`.
+	// Time and In are expressions over `batch`. Time is a record's time, and In is the start of the record's
+	// window.
 	Time, In string
 	// Computed means that Time and In may fail for a record, and that TRY can catch that.
 	Computed bool
-	// First is where the time comes from. If an earlier stage has made the window, Time is only its start.
+	// First is where the time comes from. If an earlier stage computed the window, Time is only the window's
+	// start.
 	First FirstTime
 	// Start is the start of a partial's window: an expression over the partial's columns. It is empty
 	// if the query has no partials of groups.
 	Start string
-	// Of is a query for the start of the window that its parameter is in.
+	// Of is a query that takes a time as its parameter, and returns the start of that time's window.
 	Of string
 	// ReadsClock means that Of depends on the time of planning.
 	ReadsClock bool
@@ -105,7 +108,7 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 	return &Groups{Keys: len(keys)}, ctx.Err()
 }
 
-// startOfPartials returns Window.Start, given the query for the keys of the partials, which may be nil.
+// startOfPartials computes Window.Start. ofKeys is the query for the partials' keys, and may be nil.
 func (d *deriver) startOfPartials(ctx context.Context, ofKeys node, labels []label) string {
 	if len(list(ofKeys, "select_list")) == 0 {
 		return ""
@@ -124,8 +127,8 @@ type candidate struct {
 	labels []label
 }
 
-// candidates returns the windows that some expressions over the input identify. The query's own plain buckets
-// come first.
+// candidates returns the windows that the given expressions over the input identify. Plain buckets in the query
+// itself come first.
 func (d *deriver) candidates(ctx context.Context, terms []node) (found []*candidate) {
 	plain := slices.DeleteFunc(slices.Clone(terms), func(e node) bool { return !isBucket(e) })
 	for _, e := range append(plain, slices.DeleteFunc(slices.Clone(terms), isBucket)...) {
@@ -142,12 +145,13 @@ func (d *deriver) candidates(ctx context.Context, terms []node) (found []*candid
 	return found
 }
 
-// SameTime reports whether two windows of a stream are known to divide the same time.
+// SameTime reports whether two windows of a stream are known to be based on the same time expression.
 func (w *Window) SameTime(other *Window) bool {
 	return w.First.Stage == other.First.Stage && w.First.Time == other.First.Time
 }
 
-// labelled returns the window of which an expression over the input is a label, and label.start; nil if there is none.
+// labelled returns the window that e labels, and the label.start function for e. The expression e is over the
+// input. labelled returns nil if e is not a label.
 func (d *deriver) labelled(ctx context.Context, e node) (*Window, func(string) string) {
 	if bucket := core(e); isBucket(bucket) && !anywhere(bucket, isVolatile) {
 		w, of := d.window(ctx, bucket)
@@ -175,8 +179,8 @@ func (d *deriver) labelled(ctx context.Context, e node) (*Window, func(string) s
 	return w, start
 }
 
-// keyedBy returns an error if a query combines records that differ in a key. Each of some expressions over input
-// is a way to write the key.
+// keyedBy returns an error if a query combines records with different keys. The key arguments are expressions over
+// `input` that are equivalent spellings of the key.
 func (d *deriver) keyedBy(ctx context.Context, query node, key ...node) (bound.Keyed, error) {
 	ofKey, err := d.boundPlan(ctx, selectNode(listOf(key), tableRef(microBatch, "")))
 	if err != nil {
@@ -189,11 +193,11 @@ func (d *deriver) keyedBy(ctx context.Context, query node, key ...node) (bound.K
 	return plan.KeyedBy(inputNumber(query), ofKey)
 }
 
-// Within describes a query over whole windows, which each of some columns identifies. It returns a *Refusal if the
-// query combines the rows of several windows.
+// Within describes a query that runs over whole windows. Each of the columns named in `window` identifies the
+// window. Within returns a *Refusal if the query combines rows from several windows.
 func (of *Derivation) Within(ctx context.Context, q Querier, window []string) (bound.Keyed, error) {
 	root, err := parseOne(ctx, q, of.tree)
-	if err != nil { // it has no tree
+	if err != nil { // the derivation has no parse tree
 		return bound.Keyed{}, refuse("in a stream, a stage after a GROUP BY can't have PIVOT, %s or %s: do that in a second job", hopKey, sessionKey)
 	}
 	d := &deriver{q: q, columns: of.BatchColumns}
@@ -215,7 +219,7 @@ func combinesGroups(s *bound.Select) bool {
 	return limited || m.Distinct || s.Windows || s.HasSets()
 }
 
-// instant has the expressions that convert a type of times to microseconds and back.
+// instant has the expressions that convert a time type to microseconds and back.
 type instant struct{ micros, value string }
 
 var instants = map[string]instant{
@@ -227,7 +231,8 @@ var instants = map[string]instant{
 	"DATE":                     {"epoch_us(CAST(%s AS TIMESTAMP))", "CAST(make_timestamp(%s) AS DATE)"},
 }
 
-// window describes a bucket over input, and returns its samples. The window is nil if its type is no time.
+// window describes a bucket expression over `input`, and returns its samples. The window is nil if the bucket's
+// type is not a time type.
 func (d *deriver) window(ctx context.Context, key node) (*Window, samples) {
 	time := nodes(key, "children")[timeArgument]
 	types, err := d.describe(ctx, selectNode([]any{time, key}, tableRef(microBatch, "")), d.columns)
@@ -264,7 +269,7 @@ func ifFinite(time, value string) string {
 // timeArgument is the index of the time among the arguments of time_bucket and date_trunc.
 const timeArgument = 1
 
-// isBucket reports whether n calls time_bucket or date_trunc, and only its time reads a column.
+// isBucket reports whether n calls time_bucket or date_trunc, and only the time argument reads a column.
 func isBucket(n node) bool {
 	for i, argument := range nodes(n, "children") {
 		if contains(argument, isClass("COLUMN_REF")) != (i == timeArgument) {
@@ -285,7 +290,8 @@ func roundsTime(n node) bool {
 	return len(list(n, "children")) > timeArgument && slices.Contains(bucketFunctions, functionName(n))
 }
 
-// mayMakeBuckets spares most stages the search for a window.
+// mayMakeBuckets reports whether a stage's query mentions a bucket function. This cheap test lets most stages skip
+// the search for a window.
 func mayMakeBuckets(p Passage) bool {
 	return slices.ContainsFunc(bucketFunctions, func(name string) bool { return strings.Contains(fold(p.Query), name) })
 }

@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A window is found under each of its labels, and wherever the query makes it. Its time is then an expression
-// over the input's own columns.
+// A window is recognized by each of its labels, wherever the query computes it. The window's time is then an
+// expression over the input's own columns.
 func TestWindow(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)

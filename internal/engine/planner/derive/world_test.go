@@ -13,21 +13,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A world is a DuckDB with a table `input` of awkward data, in which a query is
-// answered twice: over the whole, and by its derivation over random batches.
+// A world is a DuckDB with a table `input` of awkward data. It answers each query twice: directly over the whole
+// table, and through the query's derivation over random batches.
 type world struct {
 	t       testing.TB
 	db      *duckdb.DB
 	r       *rand.Rand
 	columns []*workpb.Column
-	// star is what a batch holds: the columns, and maybe the virtual one.
+	// star is the select list for a batch: all columns, and possibly the virtual column.
 	star  string
 	rows  int
 	views int
 }
 
-// worldColumns are the columns of the input: name, type, and values to draw
-// from, all of them SQL.
+// worldColumns are the columns of the input. Each has a name, a type and values to draw from, all written in SQL.
 var worldColumns = []struct{ name, kind, values string }{
 	{"k", "VARCHAR", `'a'|'A'|'b'|''|'é'|'it''s'|'日本'|'a b'|'x,y'|'"q"'|NULL`},
 	{"g", "INTEGER", `1|2|3|4|NULL`},
@@ -81,7 +80,7 @@ func openWorld(t testing.TB) *world {
 	return w
 }
 
-// fill makes the table anew, of n rows.
+// fill recreates the table with n rows.
 func (w *world) fill(seed uint64, n int) {
 	w.r = newRand(seed)
 	w.rows = n
@@ -105,7 +104,7 @@ func (w *world) fill(seed uint64, n int) {
 	w.exec("INSERT INTO input VALUES " + strings.Join(tuples, ", "))
 }
 
-// grow doubles the table n times, beyond what DuckDB handles at once.
+// grow doubles the table n times, so that it has more rows than DuckDB processes at once.
 func (w *world) grow(n int) {
 	for range n {
 		w.exec(fmt.Sprintf("INSERT INTO input SELECT * REPLACE (id + %d AS id) FROM input", w.rows))
@@ -135,12 +134,12 @@ func (w *world) ask(ctx context.Context, query string) (*answer, error) {
 	return &answer{columns: columns, rows: rows}, err
 }
 
-// batch makes the table `batch` of a query.
+// batch creates the table `batch` from a query.
 func (w *world) batch(query string) error {
 	return w.db.Exec(w.t.Context(), "CREATE OR REPLACE TABLE batch AS "+query)
 }
 
-// keep stores a query's answer in a table of its own, and gives a query for it.
+// keep stores a query's answer in a new table, and returns a query that reads that table.
 func (w *world) keep(query string, columns []*workpb.Column) (string, error) {
 	w.views++
 	name := fmt.Sprintf("kept%d", w.views)
@@ -181,7 +180,7 @@ func (w *world) cut() []string {
 	return batches
 }
 
-// virtual has batches hold what a derivation wants.
+// virtual makes batches include the virtual columns that a derivation needs.
 func (w *world) virtual(d *Derivation) {
 	w.star = "*"
 	if len(d.BatchColumns) > len(w.columns) {
@@ -230,7 +229,7 @@ func (w *world) derived(ctx context.Context, d *Derivation) (*answer, error) {
 	return w.ask(ctx, d.Merge)
 }
 
-// combine merges random runs of neighbours.
+// combine merges random runs of neighbouring partials.
 func (w *world) combine(d *Derivation, partials []string) ([]string, error) {
 	for len(partials) > 1 && d.Combine != "" && w.r.IntN(3) > 0 {
 		from := w.r.IntN(len(partials) - 1)
@@ -247,7 +246,7 @@ func (w *world) combine(d *Derivation, partials []string) ([]string, error) {
 	return partials, nil
 }
 
-// forget drops what was kept.
+// forget drops the tables that keep created.
 func (w *world) forget() {
 	var drops strings.Builder
 	for i := range w.views {
@@ -282,7 +281,7 @@ func (k Kind) String() string {
 	return [...]string{"one", "direct", "partial+merge"}[k]
 }
 
-// perBatch gives a Direct derivation its query as the partial.
+// perBatch sets the partial of a Direct derivation to its whole query.
 func perBatch(d *Derivation) *Derivation {
 	if d.Kind != Direct {
 		return d

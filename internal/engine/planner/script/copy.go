@@ -6,12 +6,13 @@ import "github.com/millrace/millrace/internal/sqlname"
 type Copy struct {
 	// Path is a file or a folder.
 	Path string
-	// Options have names in lower case. One without a value is true.
+	// Options are the options of COPY, with lower-case names. An option without a value is true.
 	Options []Value
 }
 
-// CutCopy takes a final COPY apart. It returns the script with a plain query in its place, on the same
-// lines. Without COPY, it returns the script and nil. It needs no DuckDB.
+// CutCopy splits off a final COPY statement. It returns the script with a plain query in place of the COPY, on the
+// same lines, and the destination. If there is no COPY, it returns the unchanged script and nil. It doesn't need
+// DuckDB.
 func CutCopy(sql string) (string, *Copy, error) {
 	s := newSource(sql)
 	statements := s.statements()
@@ -57,7 +58,8 @@ func (s *source) isDestination(i int) bool {
 	return s.token(i).quote != 0 && s.token(i).text != "" || s.is(i, "stdout")
 }
 
-// copied returns the query for what stands between COPY and TO: a query in brackets, or a table and its columns.
+// copied converts the text between COPY and TO into a query. That text is either a query in brackets, or a table
+// and its columns.
 func (s *source) copied(what span) (query string, ok bool) {
 	switch columns := s.afterName(what.from); {
 	case s.is(what.from, "("):

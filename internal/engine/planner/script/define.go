@@ -15,7 +15,7 @@ import (
 type definitions struct {
 	db     derive.Querier
 	macros map[key][]*macro // each with its overloads
-	names  int              // that expansions have made up so far
+	names  int              // the number of names that expansions have generated so far
 
 	rounding []string // see Query.Rounding
 }
@@ -38,7 +38,7 @@ type macro struct {
 	scalar     bool
 	// columns is a view's list of column names, in brackets; empty if it has none.
 	columns string
-	// tree is a query whose tokens from the first bracket on are the body.
+	// tree is a query that contains the macro's body, which starts at the first bracket.
 	*tree
 	body span
 }
@@ -95,7 +95,7 @@ func (d *definitions) add(ctx context.Context, s *source, statement span) error 
 	return nil
 }
 
-// addBuiltIn adds those of derive.Macros that a script mentions and doesn't define itself.
+// addBuiltIn adds the macros from derive.Macros that a script mentions but doesn't define itself.
 func (d *definitions) addBuiltIn(ctx context.Context, script *source) error {
 	for name, definition := range derive.Macros {
 		if slices.ContainsFunc(script.tokens, func(t token) bool { return sqlname.Equal(t.text, name) }) {
@@ -108,7 +108,8 @@ func (d *definitions) addBuiltIn(ctx context.Context, script *source) error {
 	return nil
 }
 
-// overload reads (parameters) AS [TABLE] body, and returns the index after it. It sets the kind of a table macro.
+// overload parses `(parameters) AS [TABLE] body`, and returns the index of the next token. For a table macro, it
+// also sets k.kind.
 func (d *definitions) overload(ctx context.Context, s *source, k *key, in span) (m *macro, end int, err error) {
 	m = &macro{}
 	as := in.from
@@ -154,11 +155,11 @@ func (s *source) parameters(in span) (all []parameter) {
 type argument struct {
 	name string // empty if it is passed by position
 	sql  string
-	// columns are the names in it that may be the caller's columns.
+	// columns are the names in the argument that may refer to the caller's columns.
 	columns []string
 }
 
-// bind returns the argument of each parameter; false if the call doesn't fit.
+// bind returns the argument for each parameter, or false if the call doesn't match the parameters.
 func (m *macro) bind(arguments []argument) ([]argument, bool) {
 	bound := make([]argument, len(m.parameters))
 	for i, a := range arguments {
@@ -185,7 +186,7 @@ func (m *macro) parameter(name string) int {
 	return slices.IndexFunc(m.parameters, func(p parameter) bool { return sqlname.Equal(p.name, name) })
 }
 
-// signature shows a macro's parameters in a message.
+// signature formats a macro's name and parameters for an error message.
 func (m *macro) signature(name string) string {
 	var shown []string
 	for _, p := range m.parameters {

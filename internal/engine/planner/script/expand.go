@@ -16,12 +16,12 @@ import (
 // maxDepth is how deeply macros and views may use each other.
 const maxDepth = 64
 
-// errTooLarge is the refusal beyond maxDepth, and for a query that grows beyond the size that a job may have.
+// errTooLarge is returned if expansion exceeds maxDepth, or if the query grows larger than a job may be.
 var errTooLarge = &derive.Refusal{
 	Message: "the macros and views use each other too often, or one uses itself: remove the circle, or split the query into several stages", Position: -1,
 }
 
-// expand puts macros and views in place, from the outermost inwards, until the query has none.
+// expand substitutes macros and views, from the outermost inwards, until the query has none left.
 func (d *definitions) expand(ctx context.Context, sql string) (*Query, error) {
 	for depth := 0; ; depth++ {
 		t, err := parse(ctx, d.db, sql)
@@ -66,7 +66,7 @@ func (d *definitions) expandOnce(t *tree) (edits []edit, items []node, err error
 	return edits, items, nil
 }
 
-// expandNode returns the edit for one node; an empty one if the node stays.
+// expandNode returns the edit for one node. The edit is empty if the node is unchanged.
 func (d *definitions) expandNode(t *tree, p *place) (edit, error) {
 	switch class := text(p.node, "class"); {
 	case p.is("BASE_TABLE"):
@@ -81,12 +81,12 @@ func (d *definitions) expandNode(t *tree, p *place) (edit, error) {
 	return edit{}, nil
 }
 
-// isOwnSchema reports whether a name's parts before the table's mean the schema that has all tables.
+// isOwnSchema reports whether the qualifiers before a table's name refer to the schema that contains all tables.
 func isOwnSchema(parts []string) bool {
 	return slices.Contains([]string{"main", "memory", "temp", "memory.main", "temp.main"}, sqlname.Fold(strings.Join(parts, ".")))
 }
 
-// withoutSchema returns the edit that makes t.a of main.t.a.
+// withoutSchema returns the edit that turns main.t.a into t.a.
 func (t *tree) withoutSchema(column *place) edit {
 	parts, first := list[string](column.node, "column_names"), t.at(column.node)
 	for n := min(len(parts)-2, 2); n > 0; n-- {
@@ -157,7 +157,8 @@ func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
 		return edit{}, nil
 	}
 	opener := t.afterName(first)
-	if !sqlname.Equal(t.token(opener-1).text, name) || !t.is(opener, "(") { // DuckDB has made the call of other syntax
+	// The call is not in the text: DuckDB generated it from other syntax.
+	if !sqlname.Equal(t.token(opener-1).text, name) || !t.is(opener, "(") {
 		return edit{}, nil
 	}
 	isAggregate := p.node["distinct"] == true || p.node["filter"] != nil || len(list[node](child(p.node, "order_bys"), "orders")) > 0
@@ -179,8 +180,8 @@ func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
 	return e, err
 }
 
-// readsAsReference reports whether DuckDB would take SQL in the place of a node for a position or an alias in
-// the SELECT list, as in ORDER BY (1).
+// readsAsReference reports whether DuckDB would interpret sql, if substituted for the node at p, as a position or
+// an alias in the SELECT list, as in ORDER BY (1).
 func (t *tree) readsAsReference(p *place, sql string) bool {
 	words := slices.DeleteFunc(newSource(sql).tokens, func(t token) bool { return t.word == "(" || t.word == ")" })
 	if len(words) != 1 {
@@ -198,12 +199,12 @@ func followsColumn(function node) bool {
 	return len(before) > 0 && !isOwnSchema(before) && !sqlname.Equal(before[0], "system")
 }
 
-// nameBefore returns the names before a function's own: a schema, or the column of a call like x.f().
+// nameBefore returns the qualifiers before a function's name: a schema, or the column in a call like x.f().
 func nameBefore(function node) []string {
 	return slices.DeleteFunc([]string{text(function, "catalog"), text(function, "schema")}, func(part string) bool { return part == "" })
 }
 
-// expressionStart returns the first token of an expression that ends before a token.
+// expressionStart returns the first token of the expression e, which ends before the token `end`.
 func (t *tree) expressionStart(e node, end int) int {
 	start := end - 1
 	for _, p := range t.places(e) {
@@ -236,7 +237,7 @@ func (t *tree) arguments(call *place, given []span) (all []argument) {
 	return all
 }
 
-// isColumn reports whether a node's first token names a column, or a parameter in its place.
+// isColumn reports whether a node's first token names a column, or a parameter that stands in for a column.
 func (t *tree) isColumn(p *place) bool {
 	at, before := t.at(p.node), nameBefore(p.node)
 	if p.is("COLUMN_REF") {
@@ -245,7 +246,8 @@ func (t *tree) isColumn(p *place) bool {
 	return len(before) > 0 && t.token(at).isName() && sqlname.Equal(t.token(at).text, before[0])
 }
 
-// call returns the body of the overload that takes some arguments. Name is the token of the macro's name.
+// call returns the body of the overload that matches the arguments. The name argument is the index of the token
+// with the macro's name.
 func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []argument) (string, error) {
 	var fitting []*macro
 	var signatures []string
@@ -270,9 +272,9 @@ func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []ar
 	return "", t.refuse(name, "the arguments fit several overloads of the macro, and types can't choose one here: give the overloads different names")
 }
 
-// substitute returns a macro's body with arguments in place of its parameters. As in DuckDB, the names in an
-// argument of a scalar macro keep their meaning, even if a lambda or a subquery of the body has the same
-// ones. Those in an argument of a table macro can mean the body's columns.
+// substitute returns a macro's body with the arguments in place of its parameters. As in DuckDB, names in an
+// argument of a scalar macro keep their meaning, even if a lambda or a subquery in the body declares the same
+// names. Names in an argument of a table macro can refer to the body's columns.
 func (d *definitions) substitute(m *macro, arguments []argument) (string, error) {
 	changed, size := d.renameLambdas(m, arguments), 0
 	passed := map[int][]string{} // the arguments that each subquery reads, by its opening bracket
@@ -286,7 +288,8 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 		if size += len(changed[at]); size > jobspec.MaxQueryBytes {
 			return "", errTooLarge
 		}
-		// A table function takes a name as text, as in query_table(t).
+		// Pass the argument into the subquery under a new name, so that its columns keep their meaning. Don't do
+		// that for a table function, which takes a name as text, as in query_table(t).
 		if subquery := m.outermostQuery(at); m.scalar && subquery >= 0 && len(arguments[i].columns) > 0 && !m.namesTable(p) {
 			name := d.newName()
 			passed[subquery], changed[at] = append(passed[subquery], changed[at]+" AS "+name), name
@@ -294,7 +297,8 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 	}
 	for opener, columns := range passed {
 		from, closer := " FROM (SELECT "+strings.Join(columns, ", ")+")", m.token(opener).last
-		if m.is(opener-1, "array") { // a join would lose the order of its rows
+		// Wrap ARRAY(subquery) as a whole, because a join would lose the order of the subquery's rows.
+		if m.is(opener-1, "array") {
 			changed[opener-1], changed[closer] = "(SELECT ARRAY", ")"+from+")"
 		} else {
 			changed[opener], changed[closer] = "(SELECT __body.*"+from+", (", ") AS __body)"
@@ -303,7 +307,7 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 	return m.oneLine(m.body, changed), nil
 }
 
-// isOfTable reports whether a node is a column after the name of one of the tree's tables, as in t.a.
+// isOfTable reports whether a node is a column that is qualified with one of the tree's tables, as in t.a.
 func (t *tree) isOfTable(column *place) bool {
 	parts := list[string](column.node, "column_names")
 	return len(parts) > 1 && slices.ContainsFunc(t.all, func(p *place) bool {
@@ -320,7 +324,7 @@ func (t *tree) namesTable(p *place) bool {
 	return p != nil && (p.is("TABLE_FUNCTION") && t.refAt(p) != nil || t.namesTable(p.parent))
 }
 
-// newName returns a name that no query has.
+// newName returns a name that doesn't occur in any query.
 func (d *definitions) newName() string {
 	d.names++
 	return fmt.Sprintf("__macro_%d", d.names)
@@ -357,12 +361,13 @@ func (t *tree) lambdaParameters(p *place) (names []string) {
 	return names
 }
 
-// inLambdaOf reports whether a node is in a lambda that has a parameter of some name.
+// inLambdaOf reports whether a node is inside a lambda that has a parameter with the given name.
 func (t *tree) inLambdaOf(p *place, name string) bool {
 	return p != nil && (hasName(t.lambdaParameters(p), name) || t.inLambdaOf(p.parent, name))
 }
 
-// renameLambdas returns new names for the tokens of lambda parameters that are called like a column in an argument.
+// renameLambdas renames the lambda parameters that have the same name as a column in an argument. It returns the
+// new names by token index.
 func (d *definitions) renameLambdas(m *macro, arguments []argument) map[int]string {
 	changed := map[int]string{}
 	for _, p := range m.all {
@@ -382,9 +387,11 @@ func (d *definitions) renameLambdas(m *macro, arguments []argument) map[int]stri
 	return changed
 }
 
-// lambdaTokens returns the tokens of a lambda: those of its call after the list, or all of a list comprehension.
+// lambdaTokens returns the tokens that a lambda covers: the arguments of its call that follow the list, or an
+// entire list comprehension.
 func (t *tree) lambdaTokens(lambda *place) span {
-	if at := t.at(lambda.node); t.is(at, "-") || t.is(at-1, "lambda") { // DuckDB places it at the arrow, or at the first parameter
+	// DuckDB locates a lambda at its arrow, or at its first parameter.
+	if at := t.at(lambda.node); t.is(at, "-") || t.is(at-1, "lambda") {
 		in := t.inside(t.token(at).opener)
 		for i := in.from; i < at; i = t.next(i) {
 			if t.is(i, ",") {

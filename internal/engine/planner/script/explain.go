@@ -12,8 +12,8 @@ const (
 	ExplainAnalyze
 )
 
-// CutExplain removes EXPLAIN or EXPLAIN ANALYZE from the last statement of a script. The query stays on its
-// lines. An EXPLAIN with other options is left for Read to refuse.
+// CutExplain removes EXPLAIN or EXPLAIN ANALYZE from the last statement of a script. The query keeps its line
+// numbers. An EXPLAIN with other options is left in place, and Read refuses it.
 func CutExplain(sql string) (string, Explain) {
 	s := newSource(sql)
 	statements := s.statements()

@@ -1,9 +1,9 @@
 // Package script turns the SQL that a user wrote into one SELECT over named tables. It decides which
-// statements may come before the query, puts macros and views in place, and finds the tables in DuckDB's
-// parse tree. It edits the text and keeps its lines, so that DuckDB's errors show the user's own query.
+// statements may come before the query, expands macros and views, and finds the tables in DuckDB's
+// parse tree. It edits the text and keeps its line numbers, so that DuckDB's errors show the user's own query.
 //
-// DuckDB gives parse trees only for SELECT, so this package reads the few words around one in CREATE
-// MACRO, CREATE VIEW and COPY. Nothing here guards the sandbox: derive checks the final query again.
+// DuckDB gives parse trees only for SELECT, so this package itself parses the few words around the SELECT in
+// CREATE MACRO, CREATE VIEW and COPY. Nothing here guards the sandbox: derive checks the final query again.
 package script
 
 import (
@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
-// Read returns the query of a script, with its macros and views in place. It returns a *derive.Refusal
-// for a script that is wrong or not allowed.
+// Read returns the query of a script, with its macros and views expanded. It returns a *derive.Refusal if the
+// script is invalid or not allowed.
 func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 	s := newSource(sql)
 	if err := s.refuseBucketSettings(); err != nil {
@@ -92,12 +92,12 @@ func (s *source) refuseBucketSettings() error {
 // bucketSetting matches the names of DuckDB's settings for buckets.
 var bucketSetting = regexp.MustCompile(`^(s3|azure)_`)
 
-// Mentions reports whether a word, a name or a string of a script satisfies is.
+// Mentions reports whether the predicate is true for any word, name or string in a script.
 func Mentions(sql string, is func(text string) bool) bool {
 	return slices.ContainsFunc(newSource(sql).tokens, func(t token) bool { return is(t.text) })
 }
 
-// unsupported has the statements that can't run, by their first word, with the end of the message.
+// unsupported maps the first word of each unsupported statement to the end of its error message.
 var unsupported = func() map[string]string {
 	all := map[string]string{}
 	for words, advice := range map[string]string{

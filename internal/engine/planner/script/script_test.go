@@ -77,8 +77,8 @@ func TestRefs(t *testing.T) {
 	}
 }
 
-// DuckDB runs each script itself. The expanded query then runs without the definitions, and over a table
-// with another name.
+// DuckDB first runs each script as written. The expanded query must then give the same answer without the
+// definitions, and over a renamed table.
 func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
 	db := open(t)
 	if err := db.Exec(t.Context(), "CREATE TABLE renamed AS FROM t"); err != nil {

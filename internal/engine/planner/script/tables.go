@@ -32,7 +32,8 @@ type Ref struct {
 	Name string
 	// Path means that the name is written like a path: as a string, or with a dot or a slash.
 	Path bool
-	// Call means that a table function reads files, or does something else that derive doesn't allow.
+	// Call means that the reference calls a table function that reads files, or that derive forbids for another
+	// reason.
 	Call bool
 	// At means that the name has a clause AT (…), which chooses a snapshot. Rewrite removes it with the name.
 	At bool
@@ -50,14 +51,14 @@ func newQuery(t *tree, rounding []string) (*Query, error) {
 			if err := t.check(p); err != nil {
 				return nil, err
 			}
-		} else if n := len(q.Refs); n == 0 || q.Refs[n-1].tokens != r.tokens { // DuckDB copies the operand of a CASE
+		} else if n := len(q.Refs); n == 0 || q.Refs[n-1].tokens != r.tokens { // skip repeats: DuckDB copies the operand of a CASE
 			q.Refs = append(q.Refs, r)
 		}
 	}
 	return q, nil
 }
 
-// check refuses a node that no query may have.
+// check refuses a node that is forbidden in any query.
 func (t *tree) check(p *place) error {
 	if err := derive.CheckCall(p.node); err != nil {
 		return t.refuse(t.at(p.node), "%v", err)
@@ -68,7 +69,7 @@ func (t *tree) check(p *place) error {
 // bareFile matches the file names that need no quotes, such as data.csv.gz.
 var bareFile = regexp.MustCompile(`(?i)^\w+(\.\w+)?\.(csv|tsv|json|jsonl|ndjson|parquet|avro)(\.(gz|zst|bz2|xz))?$`)
 
-// refAt returns the reference that a node is; nil if it is none.
+// refAt returns the table reference at p, or nil if the node is not a reference.
 func (t *tree) refAt(p *place) *Ref {
 	first := t.at(p.node)
 	switch {
@@ -89,15 +90,15 @@ func (t *tree) refAt(p *place) *Ref {
 	return nil
 }
 
-// nameParts returns a table's name after its catalog and its schema, if it has them.
+// nameParts returns a table's catalog and schema, if it has them, followed by its name.
 func nameParts(table node) []string {
 	parts := []string{text(table, "catalog_name"), text(table, "schema_name")}
 	return append(slices.DeleteFunc(parts, func(part string) bool { return part == "" }), text(table, "table_name"))
 }
 
-// Rewrite returns the query with other tables. With returns the SQL for a reference, a quoted name or a
-// subquery, or "" to keep it. Each table keeps its alias, and each column its name. Each PIVOT gets a
-// list of values: see derive.PivotValues.
+// Rewrite returns the query with its table references replaced. The `with` function returns the replacement for a
+// reference, either a quoted name or a subquery, or "" to keep the reference. Each table keeps its alias, and each
+// column keeps its name. Each PIVOT gets a list of values: see derive.PivotValues.
 func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) string) (string, error) {
 	var edits []edit
 	var items []node
@@ -116,8 +117,8 @@ func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) 
 	return q.tree.edited(append(edits, names...)), err
 }
 
-// Outline returns a text that is the same for queries that differ only in spaces, comments, and the spelling of some
-// tables. Name returns a text in place of such a table, and "" for others.
+// Outline returns a text that is the same for queries that differ only in spaces, comments, and the spelling of
+// certain tables. The name function returns the text to use for such a table, and "" for other tables.
 func (q *Query) Outline(name func(*Ref) string) string {
 	words := make([]string, len(q.tree.tokens))
 	for i, t := range q.tree.tokens {
@@ -141,7 +142,8 @@ func (t *tree) replace(r *Ref, sql string) edit {
 	if t.is(e.from-1, "table") {
 		e.from--
 	}
-	if t.is(r.tokens.from-1, "table", "describe", "desc", "summarize", "show") { // these take only a bare name, or a query
+	// These statements take only a bare name or a query, so turn the replacement into a query.
+	if t.is(r.tokens.from-1, "table", "describe", "desc", "summarize", "show") {
 		e.text = "FROM " + e.text
 	}
 	return e
@@ -156,7 +158,7 @@ func (t *tree) atClause(r *Ref) span {
 	return span{i, t.next(i + 1)}
 }
 
-// At returns the argument of a reference's AT (…), with the name version or timestamp.
+// At returns the argument of a reference's AT (…) clause. The value's Name is "version" or "timestamp".
 func (q *Query) At(r *Ref) (Value, error) {
 	clause := child(r.place.node, "at_clause")
 	v, ok := constant(child(clause, "expr"))
@@ -181,7 +183,7 @@ func (q *Query) Refuse(r *Ref, format string, args ...any) error {
 	return q.tree.refuse(r.tokens.from, format, args...)
 }
 
-// Forbid returns the refusal for a call of a table function that reads no files of ours.
+// Forbid returns the refusal for a call of a table function that is not a supported file reader.
 func (q *Query) Forbid(r *Ref) error { return q.tree.check(r.place) }
 
 // Value is a constant: a text, a list, or a struct. Numbers and booleans are text.
@@ -237,11 +239,12 @@ func constant(e node) (v Value, ok bool) {
 	case kind == "VALUE_CONSTANT":
 		value := child(e, "value")
 		return Value{Text: fmt.Sprint(value["value"])}, value["is_null"] == false && text(child(value, "type"), "id") != "DECIMAL"
-	case kind == "COLUMN_REF": // as in DuckDB, a name stands for its text
+	case kind == "COLUMN_REF": // as in DuckDB, a bare name is taken as text
 		return Value{Text: strings.Join(list[string](e, "column_names"), ".")}, true
 	case kind == "OPERATOR_CAST":
 		v, ok = constant(child(e, "child"))
-		if b, err := v.Bool(); err == nil && text(child(e, "cast_type"), "id") == "BOOLEAN" { // as true and false are parsed
+		// DuckDB parses true and false as casts to BOOLEAN.
+		if b, err := v.Bool(); err == nil && text(child(e, "cast_type"), "id") == "BOOLEAN" {
 			v.Text = strconv.FormatBool(b)
 		}
 		return v, ok

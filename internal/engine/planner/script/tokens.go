@@ -17,7 +17,8 @@ type token struct {
 	word     string // in lower case; empty if the token is quoted
 	quote    byte   // ' for a string, " for a name, and otherwise 0
 	from, to int    // its bytes in the text
-	// last is the index of an opening bracket's closing one, and otherwise the token's own.
+	// last is the index of the matching closing bracket if the token is an opening bracket. Otherwise it is the
+	// token's own index.
 	last int
 	// opener is the index of the innermost open bracket before the token; -1 if there is none.
 	opener int
@@ -26,7 +27,8 @@ type token struct {
 // isName reports whether the token is a word or a quoted name.
 func (t token) isName() bool { return t.quote == '"' || t.word != "" && isWordByte(t.word[0]) }
 
-// HasName reports whether SQL has a name outside its strings and comments, other than after AS.
+// HasName reports whether sql contains name outside of strings and comments. An occurrence right after AS doesn't
+// count.
 func HasName(sql, name string) bool {
 	previous := ""
 	for _, t := range newSource(sql).tokens {
@@ -50,8 +52,8 @@ type span struct{ from, to int }
 
 func (s span) isEmpty() bool { return s.from >= s.to }
 
-// newSource splits SQL into tokens, without spaces and comments. Unicode's spaces become plain ones, since
-// DuckDB would change them, and with them all later positions.
+// newSource splits SQL into tokens, skipping spaces and comments. It replaces Unicode spaces with plain spaces.
+// Otherwise DuckDB would replace them itself, which would shift all later positions.
 func newSource(text string) *source {
 	s, plain, opener := &source{}, []byte(text), -1
 	for at := 0; at < len(text); {
@@ -125,7 +127,7 @@ func wordSize(text, extra string) int {
 	return len(text)
 }
 
-// endless is the token for a comment or a quote without an end, which DuckDB's parser reports.
+// endless is the token for an unterminated comment or quote. DuckDB's parser reports the error.
 var endless = token{word: "…"}
 
 // comment reads the block comment at the start of a text. Comments nest.
@@ -171,7 +173,7 @@ func unescape(text string) (c byte, size int) {
 	return text[1], 2
 }
 
-// token returns a token by its index; the zero token beyond the ends.
+// token returns the token at index i, or the zero token if i is out of range.
 func (s *source) token(i int) token {
 	if i < 0 || i >= len(s.tokens) {
 		return token{last: i, opener: -1, from: len(s.text), to: len(s.text)}
@@ -179,7 +181,7 @@ func (s *source) token(i int) token {
 	return s.tokens[i]
 }
 
-// is reports whether a token is one of some words or marks.
+// is reports whether token i is one of the given words or punctuation marks.
 func (s *source) is(i int, words ...string) bool { return slices.Contains(words, s.token(i).word) }
 
 // isKeyword is like is, but false for a word that is used as a name.
@@ -187,13 +189,14 @@ func (s *source) isKeyword(i int, words ...string) bool {
 	return s.is(i, words...) && !s.is(i-1, ".", "as")
 }
 
-// next returns the index after a token, or after the closing bracket of an opening one.
+// next returns the index after token i. If token i is an opening bracket, it skips past the closing bracket.
 func (s *source) next(i int) int { return s.token(i).last + 1 }
 
 // inside returns the tokens between an opening bracket and its closing one.
 func (s *source) inside(opener int) span { return span{opener + 1, s.token(opener).last} }
 
-// find returns the index of the first of some keywords in a span, outside of brackets; in.to if there is none.
+// find returns the index of the first of the given keywords in a span, ignoring tokens inside brackets. It returns
+// in.to if there is none.
 func (s *source) find(in span, words ...string) int {
 	i := in.from
 	for i < in.to && !s.isKeyword(i, words...) {
@@ -233,18 +236,21 @@ func (s *source) written(in span) string {
 	return s.text[s.token(in.from).from:s.token(in.to-1).to]
 }
 
-// linesBefore returns the line breaks before a token. A statement that follows them keeps its line numbers.
+// linesBefore returns the line breaks that precede token i. Prefixing a statement with them preserves its line
+// numbers.
 func (s *source) linesBefore(i int) string { return lineBreaks(s.text[:s.token(i).from]) }
 
 func lineBreaks(text string) string { return strings.Repeat("\n", strings.Count(text, "\n")) }
 
-// oneLine returns the text of a span without comments and line breaks. Changed has other text for some tokens.
+// oneLine returns the text of a span without comments and line breaks. The changed map holds replacement texts, by
+// token index.
 func (s *source) oneLine(in span, changed map[int]string) string {
 	var line strings.Builder
 	for i := in.from; i < in.to; i++ {
 		switch {
 		case i == in.from || s.token(i).from == s.token(i-1).to:
-		case s.token(i).quote == '\'' && s.token(i-1).quote == '\'': // only a line break joins two strings
+		// Keep a line break between adjacent strings: SQL concatenates them only if they are on separate lines.
+		case s.token(i).quote == '\'' && s.token(i-1).quote == '\'':
 			line.WriteByte('\n')
 		default:
 			line.WriteByte(' ')
@@ -254,13 +260,14 @@ func (s *source) oneLine(in span, changed map[int]string) string {
 	return line.String()
 }
 
-// edit replaces tokens with text. An edit of no tokens inserts it.
+// edit replaces a span of tokens with text. If the span is empty, the text is inserted.
 type edit struct {
 	span
 	text string
 }
 
-// edited returns the text after some edits, with the same line numbers. It skips an edit inside another one.
+// edited applies the edits and returns the new text, with the same line numbers. It skips edits that lie inside
+// another edit.
 func (s *source) edited(edits []edit) string {
 	slices.SortFunc(edits, func(a, b edit) int { return cmp.Or(cmp.Compare(a.from, b.from), cmp.Compare(a.to, b.to)) })
 	var out strings.Builder
@@ -271,7 +278,8 @@ func (s *source) edited(edits []edit) string {
 			continue
 		}
 		out.WriteString(s.text[done:from])
-		if e.from > 0 && s.token(e.from-1).to == from && !s.is(e.from-1, "(") { // a quote needs no space around it
+		// Insert a space if the old token touched the previous one, as a quoted token may.
+		if e.from > 0 && s.token(e.from-1).to == from && !s.is(e.from-1, "(") {
 			out.WriteByte(' ')
 		}
 		out.WriteString(e.text + lineBreaks(old))

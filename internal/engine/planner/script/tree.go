@@ -42,7 +42,8 @@ type tree struct {
 	all []*place // its nodes
 	// offsets are the tokens' positions in the text that DuckDB has parsed.
 	offsets []int
-	// inserted is the text that DuckDB has parsed after some tokens: see pivotValues.
+	// inserted holds the text that was inserted after certain tokens before DuckDB parsed the query: see
+	// pivotValues.
 	inserted map[int]string
 }
 
@@ -60,7 +61,7 @@ func parse(ctx context.Context, db derive.Querier, sql string) (*tree, error) {
 	return t, derive.Locate(err, t.text)
 }
 
-// with returns the text with insertions after some tokens, and notes where the tokens are in it.
+// with returns the text with the given insertions, and records the tokens' new offsets in t.offsets.
 func (t *tree) with(after map[int]string) string {
 	var sql []byte
 	done := 0
@@ -72,8 +73,8 @@ func (t *tree) with(after map[int]string) string {
 	return string(sql) + t.text[done:]
 }
 
-// pivotValues returns the insertions that give each column of a PIVOT a list of values. Without one, DuckDB
-// makes several statements of the query, and no tree.
+// pivotValues returns the insertions that give each column of a PIVOT a list of values. Without such a list,
+// DuckDB turns the query into several statements, and returns no parse tree.
 func (s *source) pivotValues() map[int]string {
 	after := map[int]string{}
 	for i := range s.tokens {
@@ -83,7 +84,8 @@ func (s *source) pivotValues() map[int]string {
 		}
 		end := s.find(span{i + 1, len(s.tokens)}, ")", "group", "order", "limit", "offset", "union", "except", "intersect", "pivot")
 		columns := span{end, end}
-		for on := s.find(span{i, end}, "on"); on < end; on = s.find(span{on + 1, end}, "on") { // the others belong to joins
+		// Find the last ON. The earlier ones belong to joins.
+		for on := s.find(span{i, end}, "on"); on < end; on = s.find(span{on + 1, end}, "on") {
 			columns.from = on + 1
 		}
 		columns.to = s.find(columns, "using")
@@ -91,7 +93,7 @@ func (s *source) pivotValues() map[int]string {
 			switch in := s.find(column, "in"); {
 			case in == column.to:
 				after[column.to-1] = " IN (" + derive.PivotValues + "()) "
-			case s.opensQuery(in + 1): // the subquery becomes a part of one value
+			case s.opensQuery(in + 1): // wrap the subquery in a single call of PivotValues
 				after[in], after[s.token(in+1).last] = " ("+derive.PivotValues+"(", ")) "
 			}
 		}
@@ -104,7 +106,7 @@ func (s *source) opensQuery(i int) bool {
 	return s.is(i, "(") && s.is(i+1, "select", "from", "with", "values", "table", "pivot", "unpivot", "describe", "summarize")
 }
 
-// at returns the index of the token at which DuckDB places a node; -1 if the node has no place.
+// at returns the index of the token at a node's location in DuckDB's tree, or -1 if the node has no location.
 func (t *tree) at(n node) int {
 	number, _ := n["query_location"].(json.Number)
 	offset, err := number.Int64()
@@ -120,7 +122,7 @@ type place struct {
 	node
 	parent *place // nil for the root
 	with   *scope
-	// item is the outermost expression of a SELECT list that has the node and no alias; nil if there is none.
+	// item is the outermost unaliased SELECT-list expression that contains the node, or nil if there is none.
 	item node
 }
 
@@ -174,14 +176,14 @@ func (t *tree) places(root node) (all []*place) {
 	return all
 }
 
-// is reports whether a node is of a type.
+// is reports whether the node has the given type.
 func (p *place) is(kind string) bool { return p != nil && text(p.node, "type") == kind }
 
-// within reports whether a node is of a type, or is below one that is.
+// within reports whether the node or one of its ancestors has the given type.
 func (p *place) within(kind string) bool { return p != nil && (p.is(kind) || p.parent.within(kind)) }
 
-// keepNames returns the edits that give expressions of SELECT lists their present names as aliases. DuckDB names
-// a column after its expression, which other edits are about to change.
+// keepNames returns edits that pin the current names of SELECT-list expressions by adding aliases. DuckDB names a
+// column after its expression, and other edits are about to change these expressions.
 func (t *tree) keepNames(ctx context.Context, db derive.Querier, items []node) (edits []edit, err error) {
 	var named []node
 	seen := map[int]bool{}

@@ -1,5 +1,5 @@
-// Package chain runs the steps of a stage concurrently: each reads the output of the one before
-// while that is written. The plan decides the steps and their input.
+// Package chain runs the steps of a stage concurrently: each step reads the previous step's output as it is
+// written. The plan decides the steps and their input.
 package chain
 
 import (
@@ -25,10 +25,10 @@ type Link struct {
 	Format pb.Format
 	// Encodes means that the step only converts the previous step's records to another format.
 	Encodes bool
-	// Headed means that the step's output begins with a line that is no record.
+	// Headed means that the step's output begins with a header line, which is not a record.
 	Headed bool
-	// Stops means that the step ends when the next one has enough. This holds for a program, and for steps
-	// that pass its output on. Other steps finish their batch.
+	// Stops means that the step ends when the next step needs no more input. This is true for a program, and for
+	// steps that pass on a program's output. Other steps finish their batch.
 	Stops bool
 	// TakesUnread means that the step's input may have a *processor.Unread.
 	TakesUnread bool
@@ -61,14 +61,15 @@ func Close(links []Link) error {
 	return errors.Join(errs...)
 }
 
-// Run runs the links concurrently: each reads the output of the one before. Of several errors it
-// returns the one nearest to the source, since the others follow from it.
+// Run runs the links concurrently: each reads the previous link's output. If several links fail, it returns the
+// error nearest to the source, because that error caused the others.
 func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.Input, out processor.Output) error {
 	_, err := Timed(ctx, a, links, in, out)
 	return err
 }
 
-// Timed is Run, and also returns the time of each link, without its waits for its neighbours.
+// Timed is like Run, but also returns each link's running time, excluding the time spent waiting for its
+// neighbours.
 func Timed(ctx context.Context, a *processor.Attempt, links []Link, in processor.Input, out processor.Output) ([]time.Duration, error) {
 	times := make([]time.Duration, len(links))
 	return times, run(ctx, a, links, in, out, times)
@@ -101,7 +102,7 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 		}
 		later := *a
 		later.Read, later.Track = func(int64, int64) {}, nil // only the first step's input counts
-		pipe.readerWaits.Store(0)                            // the next step starts only now
+		pipe.readerWaits.Store(0)                            // discard the earlier wait: the next step starts only now
 		err = run(ctx, &later, links[1:], rest, out, times[1:])
 		times[1] = pipe.readerWaits.deduct(times[1])
 	}
@@ -118,7 +119,7 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 	return err
 }
 
-// follows reports whether a step's error only comes from the failure of a later step.
+// follows reports whether a step's error is merely a consequence of a later step's failure.
 func follows(err, later error) bool {
 	return errors.Is(err, errNextFailed) || later != nil && (errors.Is(err, later) || errors.Is(err, context.Canceled))
 }
@@ -144,11 +145,11 @@ type item struct {
 	batch arrow.RecordBatch
 }
 
-// pipe carries the output of one step to the next. A write returns when the reader has used it up.
+// pipe carries the output of one step to the next. A write returns when the reader has consumed all of it.
 type pipe struct {
 	items   chan item
-	current item          // received, and not yet used up
-	taken   chan struct{} // the current item is used up
+	current item          // received, but not yet fully consumed
+	taken   chan struct{} // signals that the current item was consumed
 	ended   chan struct{} // closed when the writer has ended, with err
 	err     error
 	stopped chan struct{} // closed when the reader has ended; writes then return quit
@@ -162,7 +163,8 @@ type waits struct{ atomic.Int64 }
 
 func (w *waits) addSince(start time.Time) { w.Add(int64(time.Since(start))) }
 
-// deduct returns a step's time without the waits. A program can wait for both neighbours at once.
+// deduct subtracts the waits from a step's time. The result is at least 0, because a program can wait for both
+// neighbours at once.
 func (w *waits) deduct(from time.Duration) time.Duration { return max(from-time.Duration(w.Load()), 0) }
 
 func newPipe() *pipe {

@@ -129,8 +129,8 @@ func TestTheFirstErrorIsTold(t *testing.T) {
 	}
 }
 
-// A step that is stopped because the next one failed says that it was cancelled:
-// that must not hide the failure.
+// A step that is stopped because the next step failed reports a cancellation. That error must not hide the real
+// failure.
 func TestAFailureIsNotHiddenByWhatItStopped(t *testing.T) {
 	full := errors.New("the disk is full")
 	stopped := stepFunc(func(ctx context.Context, _ processor.Input, out processor.Output) error {

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// slowly copies its input byte by byte, and takes a time for each.
+// slowly copies its input byte by byte, and waits for the given duration per byte.
 func slowly(each time.Duration) stepFunc {
 	return func(ctx context.Context, in processor.Input, out processor.Output) error {
 		r, err := in.Parts[0].Open(ctx)

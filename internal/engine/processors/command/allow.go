@@ -15,10 +15,8 @@ import (
 // Any is the name that allows every program.
 const Any = "*"
 
-// Allowed lists the programs that jobs may run, spelled as in the job: a bare name allows only the program on
-// the worker's PATH. Package box decides what an allowed program may access.
-//
-// What a program that is allowed may see and use is decided in package box.
+// Allowed lists the programs that jobs may run, spelled as in the job. A bare name allows only the program on the
+// worker's PATH. Package box decides what an allowed program may access.
 type Allowed []string
 
 // Program returns the program of a step, as its job spells it: the first argument, or the shell.

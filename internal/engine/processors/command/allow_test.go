@@ -19,7 +19,7 @@ func TestAllowed(t *testing.T) {
 		argv    string
 		shell   bool
 		env     string
-		refused string // a part of the message; nothing when it is allowed
+		refused string // a part of the error message; empty if the step is allowed
 	}{
 		{some, "sort -u", false, "", ""},
 		{some, "sort", false, "LC_ALL", ""},
@@ -35,7 +35,7 @@ func TestAllowed(t *testing.T) {
 		{some, "sort", false, "PATH", "PATH"},
 		{some, "sort", false, "TAR_OPTIONS", "--allow-env TAR_OPTIONS"},
 		{some, "sort", false, "HOME", "HOME"},
-		{some, "sort", false, "OMP_STACKSIZE", ""}, // which the operator allows
+		{some, "sort", false, "OMP_STACKSIZE", ""}, // the operator allows this variable
 		{Allowed{"/bin/sh"}, "sort", true, "", ""},
 		{Allowed{"/bin/sh"}, "sort", true, "BASH_ENV", "BASH_ENV"},
 		{nil, "true", false, "", "allows none"},
@@ -61,7 +61,7 @@ func TestAllowed(t *testing.T) {
 
 func TestAJobThatBringsProgramsNeedsAWorkerThatAllowsAll(t *testing.T) {
 	step := &workpb.CommandStep{Argv: []string{"./clean.sh"}}
-	err := Allowed{"./clean.sh"}.Check(step, true, &box.Box{}) // the worker's own has that name
+	err := Allowed{"./clean.sh"}.Check(step, true, &box.Box{}) // the worker's own program has the same name
 	var failure *processor.Failure
 	if !errors.As(err, &failure) || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
 		t.Error(err)

@@ -63,7 +63,7 @@ func (f fort) run(t *testing.T, script string) (string, error) {
 	return run(t, s, texts("a\n"))
 }
 
-// What programs find where there is no sandbox.
+// finds are attacks that reveal a secret if there is no sandbox.
 var finds = map[string]string{
 	"read the worker's key":                `cat @/keys/worker.key`,
 	"read a key in a data folder":          `cat @/data/pki/gossip.key`,
@@ -75,7 +75,7 @@ var finds = map[string]string{
 	"list the folders around its own data": `ls @/home/notes`,
 }
 
-// What programs could break, of which a worker's user may do the least anyway.
+// breaks are attempts to do damage or to escape. The worker's user may lack the rights for some of them anyway.
 var breaks = map[string]string{
 	"write beside the data folders":        `touch @/home/notes`,
 	"write to the system":                  `touch /etc/x || touch /usr/x || touch /x || touch /sys/x`,
@@ -86,14 +86,15 @@ var breaks = map[string]string{
 	"have a secret in its environment":     `env | grep hidden-word`,
 }
 
-// What a job sets is for its program, and not for the sandbox's own.
+// A job's environment variables apply to its program, and not to the sandbox's own process.
 func TestVariablesInTheSandbox(t *testing.T) {
 	f := newFort(t)
 	for name, test := range map[string]struct {
 		value string
 		right func(string) bool
 	}{
-		"LD_TRACE_LOADED_OBJECTS": {"1", func(out string) bool { return strings.Contains(out, "libc.so") && !strings.Contains(out, "libcap") }}, // with which bwrap is linked
+		// If the variable reached bwrap, the output would list libcap, which bwrap is linked with.
+		"LD_TRACE_LOADED_OBJECTS": {"1", func(out string) bool { return strings.Contains(out, "libc.so") && !strings.Contains(out, "libcap") }},
 		"OWN":                     {"a=b\n'c' " + strings.Repeat("long ", 20_000), func(out string) bool { return strings.HasPrefix(out, "a=b\n'c' long") && len(out) > 100_000 }},
 	} {
 		s := New(&workpb.CommandStep{Argv: []string{`echo "$OWN"`}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH, Env: map[string]string{name: test.value}}}, f.Box)
@@ -127,7 +128,7 @@ func joined(all ...map[string]string) map[string]string {
 	return into
 }
 
-// What it may do it can.
+// A sandboxed program can still do everything that is allowed.
 func TestWhatProgramsCanDo(t *testing.T) {
 	f := newFort(t)
 	out, err := f.run(t, `set -e
@@ -142,7 +143,7 @@ func TestWhatProgramsCanDo(t *testing.T) {
 	}
 }
 
-// Its own files, on standard input, are read by their descriptor, too.
+// A sandboxed program can also read its own input file through the descriptor of standard input.
 func TestAFileOfItsOwn(t *testing.T) {
 	f := newFort(t)
 	s := New(&workpb.CommandStep{Argv: []string{"sh", "-c", "read -r first; echo $first; cat /proc/self/fd/0"}}, f.Box)
@@ -153,7 +154,7 @@ func TestAFileOfItsOwn(t *testing.T) {
 	}
 }
 
-// Whatever a program starts in its sandbox ends with it, with its batch or with its worker.
+// Every process that a program starts in its sandbox ends with the program, the batch or the worker.
 func TestNothingIsLeftInASandbox(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	f := newFort(t)
@@ -168,13 +169,15 @@ func TestNothingIsLeftInASandbox(t *testing.T) {
 		cancel()
 		s.Close()
 		held := func() bool {
-			writer, err := os.OpenFile(mark, os.O_WRONLY|0x800, 0) // O_NONBLOCK: fails when nobody has it open
+			// 0x800 is O_NONBLOCK, which makes the open fail if the pipe has no reader.
+			writer, err := os.OpenFile(mark, os.O_WRONLY|0x800, 0)
 			if err == nil {
 				writer.Close()
 			}
 			return err == nil
 		}
-		for began := time.Now(); held(); <-time.After(10 * time.Millisecond) { // the kernel takes a moment to end one that was killed
+		// The kernel takes a moment to end a killed process.
+		for began := time.Now(); held(); <-time.After(10 * time.Millisecond) {
 			if time.Since(began) > 10*time.Second {
 				t.Fatalf("%s leaves a process behind", what)
 			}
@@ -183,7 +186,7 @@ func TestNothingIsLeftInASandbox(t *testing.T) {
 	}
 }
 
-// A program that takes too much of the machine is killed, alone, and its batch made smaller.
+// A program that uses too many resources is killed without affecting others, and its batch is made smaller.
 func TestAProgramThatTakesTooMuch(t *testing.T) {
 	b, err := box.Open(box.Config{Temp: t.TempDir(), Logger: slog.Default()})
 	if err != nil {

@@ -25,7 +25,7 @@ func TestAProgramStopsWhenTheNextStepHasEnough(t *testing.T) {
 	}
 }
 
-// A program's input is written by a goroutine of its own, where a panic would end the worker.
+// A separate goroutine writes a program's input. An uncaught panic there would crash the worker.
 func TestAPanicOverTheInputFailsTheBatch(t *testing.T) {
 	in := processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{{Records: func(context.Context) processor.Records { panic("malformed") }}}}
 	for _, warm := range []bool{false, true} {

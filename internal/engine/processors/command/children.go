@@ -14,20 +14,20 @@ import (
 const (
 	// pollMillis is the interval at which a wait for children checks whether the run was killed.
 	pollMillis = 100
-	// unknownChild stands for the name of a process that can't be found.
+	// unknownChild is used in place of a process name that can't be found.
 	unknownChild = "unknown"
 )
 
 // Tests change these times.
 var (
-	// childGrace is how long a child may go on after its run has ended.
+	// childGrace is how long a child process may keep running after its run has ended.
 	childGrace = time.Second
-	// quietWait is how long a run waits for its children before it says so.
+	// quietWait is how long a run waits for its children before it reports that it is waiting.
 	quietWait = 3 * time.Second
 )
 
-// awaitRun waits until a program has exited and, after a success, its children have closed its output. Then it
-// ends the rest of its process group. A run that leaves no child costs no search for processes.
+// awaitRun waits until a program has exited and, if it succeeded, until its children have closed its output. It
+// then kills the rest of the process group. If the run leaves no children, no search for processes is needed.
 func (p *program) awaitRun(proc *process) {
 	defer proc.end()
 	proc.reap()
@@ -38,14 +38,17 @@ func (p *program) awaitRun(proc *process) {
 		p.endFamily(proc)
 		return
 	}
-	isEmptySandbox := proc.cell.Sandboxed() && isClosed(proc.stderr) // its init process holds the pipe to the last
+	// A sandbox's init process keeps standard error open until it exits, so a closed pipe means that the sandbox
+	// is empty.
+	isEmptySandbox := proc.cell.Sandboxed() && isClosed(proc.stderr)
 	if !isEmptySandbox && !proc.wasKilled() && proc.signalGroup(0) {
 		p.outlasts(proc.report.current(), proc.members)
 	}
 }
 
-// endFamily ends all children of a run with {out}, so that none changes the file while the worker reads it.
-// A daemon such as gpg-agent leaves the process group, and its end doesn't fail the run unless it has {out} open.
+// endFamily kills all children of a run that has {out}, so that none of them changes the file while the worker
+// reads it. Killing a daemon that has left the process group, such as gpg-agent, fails the run only if the daemon
+// has {out} open.
 func (p *program) endFamily(proc *process) {
 	family := func() []int { return append(proc.members(), marked(proc.mark, proc.pid)...) }
 	if !p.outlasts(proc.report.current(), family) {
@@ -59,15 +62,16 @@ func (p *program) endFamily(proc *process) {
 	waitWhile(func() bool { return len(family()) > 0 }, termGrace) // a sandbox's init process ends last
 }
 
-// endDetached ends the processes with a mark, which are younger than a program and have left its group.
+// endDetached kills the processes that have the given mark, started after the program, and have left its process
+// group.
 func (p *program) endDetached(a *processor.Attempt, mark string, program int) {
 	if p.outlasts(a, func() []int { return marked(mark, program) }) {
 		killMarked(mark, program)
 	}
 }
 
-// outlasts reports whether one of the listed children outlasts childGrace. It then tells the user, and the
-// caller kills the children.
+// outlasts reports whether any of the listed children is still running after childGrace. If so, it tells the user,
+// and the caller kills the children.
 func (p *program) outlasts(a *processor.Attempt, list func() []int) bool {
 	var left []int
 	waitWhile(func() bool { left = list(); return len(left) > 0 }, childGrace)
@@ -81,7 +85,8 @@ func (p *program) outlasts(a *processor.Attempt, list func() []int) bool {
 func (p *process) awaitOutput() {
 	began := time.Now()
 	for searched := began; !isClosed(p.stdout.File) || !isClosed(p.stderr); {
-		p.signalGroup(0) // notices the group's end, before its number is used again
+		// Notice promptly if the process group has ended, before the system reuses its ID.
+		p.signalGroup(0)
 		if p.wasKilled() {
 			return
 		}
@@ -90,7 +95,7 @@ func (p *process) awaitOutput() {
 		}
 		searched = time.Now()
 		child := nameOfAny(p.writers())
-		if child == "" && p.cell.Sandboxed() { // only its init process holds the pipes
+		if child == "" && p.cell.Sandboxed() { // only the sandbox's init process holds the pipes
 			return
 		}
 		if time.Since(began) >= quietWait {
@@ -99,7 +104,8 @@ func (p *process) awaitOutput() {
 	}
 }
 
-// isClosed waits a moment for all writers to close a pipe, and reports whether they or its reader have.
+// isClosed waits briefly for all writers to close a pipe. It reports whether they have, or whether the pipe's
+// reader has closed it.
 func isClosed(pipe *os.File) bool {
 	closed := true
 	if conn, err := pipe.SyscallConn(); err == nil {

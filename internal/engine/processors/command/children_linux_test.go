@@ -24,13 +24,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// patience is how long a process may take to go: far longer than it ever does.
+// patience is how long a test waits for a process to exit. It is far longer than an exit ever takes.
 const patience = 20_000 // milliseconds
 
 // watched is a process that should end.
 type watched struct{ pid, fd int }
 
-// watch holds on to a process, so that its number can't become another's.
+// watch opens a handle to a process, so that the test isn't confused if its PID is reused.
 func watch(t *testing.T, text string) watched {
 	t.Helper()
 	pid, err := strconv.Atoi(strings.TrimSpace(text))
@@ -48,7 +48,7 @@ func watch(t *testing.T, text string) watched {
 	return watched{pid, fd}
 }
 
-// gone fails the test when the process does not end.
+// gone fails the test if the process does not exit.
 func (w watched) gone(t *testing.T, what string) {
 	t.Helper()
 	if w.fd < 0 {
@@ -69,8 +69,8 @@ func (w watched) gone(t *testing.T, what string) {
 
 var members = []string{"the child", "the grandchild", "the child in a session of its own"}
 
-// everyWay runs a test for programs with values and with standard input, in a sandbox and without one. Its
-// function makes a step whose script starts in the given folder.
+// everyWay runs a test in four ways: for programs that get values and programs that read standard input, each with
+// and without a sandbox. The test's `step` argument makes a step whose script starts in the given folder.
 func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(script string) processor.Step)) {
 	for _, way := range []string{"input", "values", "input in a sandbox", "values in a sandbox"} {
 		t.Run(way, func(t *testing.T) {
@@ -90,7 +90,7 @@ func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(scr
 	}
 }
 
-// 100 runs in all, of which 25 at a time compete for the cores.
+// The test makes 100 runs, 25 at a time, so that they compete for the cores.
 func TestChildrenFinishTheirFiles(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	defer func(before time.Duration) { childGrace = before }(childGrace)
@@ -227,8 +227,8 @@ func TestNothingOutlivesAWorkerThatIsKilled(t *testing.T) {
 	}
 }
 
-// A process that is becoming another program shows no environment, and is looked
-// at again; others that show none are not.
+// A process that is in exec shows no environment, and is checked again. Other processes without an environment are
+// not checked again.
 func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 	stat := filepath.Join(t.TempDir(), "stat")
 	write := func(state, flags, envStart, envEnd string) {
@@ -243,7 +243,7 @@ func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 		want                           bool
 	}{
 		{"R", "4194304", "0", "0", true}, {"R", "4194304", "140725214400001", "0", true},
-		{"S", "4194304", "140725214400001", "140725214400489", true}, // it was changing when it was looked at
+		{"S", "4194304", "140725214400001", "140725214400489", true}, // the process was in exec when it was checked
 		{"S", "4194304", "140725214400489", "140725214400489", false},
 		{"Z", "4194304", "0", "0", false}, {"S", "2129984", "0", "0", false},
 	} {
@@ -257,7 +257,7 @@ func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 	}
 }
 
-// The program has exited, and its child has neither its group nor its mark.
+// The program has exited, and its child is neither in its process group nor has its mark.
 func TestASandboxEndsWithAWorkerThatIsKilled(t *testing.T) {
 	f := newFort(t)
 	s := New(&workpb.CommandStep{
@@ -269,7 +269,8 @@ func TestASandboxEndsWithAWorkerThatIsKilled(t *testing.T) {
 	childGrace = time.Hour
 	ctx, cancel := context.WithTimeout(t.Context(), patience*time.Millisecond)
 	defer cancel()
-	die := func(string) { guard.mu.Lock(); defer guard.mu.Unlock(); guard.pipe.Close() } // all that the guard sees of a death
+	// Closing the pipe is all that the guard sees of a worker's death.
+	die := func(string) { guard.mu.Lock(); defer guard.mu.Unlock(); guard.pipe.Close() }
 	if _ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: die}); ctx.Err() != nil {
 		t.Error("the child lives on")
 	}

@@ -14,8 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// New makes the step that runs a program: one process for each batch or record, or a pool of warm
-// ones. The box confines them.
+// New returns the step that runs a program: one process for each batch or record, or a pool of warm processes. The
+// box confines the processes.
 func New(step *workpb.CommandStep, in *box.Box) processor.Step {
 	p := newProgram(step, in)
 	if step.GetEach() {

@@ -36,17 +36,18 @@ type runs struct {
 	output *runOutput
 	take   func(context.Context, item) error // runItem, except for a Lister
 	others string                            // see Lister.Others
-	// launch has one mark for all runs, because the search for detached processes costs more than a short run.
+	// launch uses the same mark for all runs, because searching for detached processes after each run would cost
+	// more than a short run.
 	launch   launch
 	firstPID int // 0 before the first run
 
-	values   placeholder.Values // of the latest run
+	values   placeholder.Values // the values of the latest run
 	finished bool               // a run has succeeded
-	index    int64              // of the next record in the input
+	index    int64              // the index of the next record in the input
 
-	// These are for the files that the previous program has made.
-	madeName string   // of the current one
-	gathered *outFile // see gather; nil unless they are a folder's
+	// The following fields are used when the items are files that the previous program made.
+	madeName string   // the name of the current file
+	gathered *outFile // see gather; nil unless the files come from a folder
 }
 
 // Run runs the program for each record of a batch.
@@ -136,11 +137,13 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	case err == nil:
 		shown.Succeeded()
 		r.finished, err = true, r.pass(ctx)
-	case errors.Is(err, processor.ErrNothingToDo): // its output exists, so it counts as no run
+	// The item's output already exists, so the item doesn't count as a run.
+	case errors.Is(err, processor.ErrNothingToDo):
 		r.index++
 		return nil
-	case errors.Is(err, processor.ErrStopped): // its retry is postponed
-	case mayHandBack && ctx.Err() == nil && r.handBack(it): // keep the finished runs, and let the next batch meet the error
+	case errors.Is(err, processor.ErrStopped): // the item's retry is postponed
+	// Keep the finished runs, and leave the error to the next batch.
+	case mayHandBack && ctx.Err() == nil && r.handBack(it):
 		return processor.ErrStopped
 	}
 	if err == nil {
@@ -161,7 +164,8 @@ func (r *runs) pass(ctx context.Context) error {
 	return r.passOut(ctx, r.values, r.in, r.output)
 }
 
-// valuesOf returns an item's values, and names its output after them if the step does that.
+// valuesOf returns an item's values. If the step names its outputs after the values, valuesOf also names the
+// item's output.
 func (r *runs) valuesOf(it item) (placeholder.Values, error) {
 	values, err := it.values()
 	values.Number = cmp.Or(values.Number, r.attempt.Position+r.index+1)
@@ -171,7 +175,7 @@ func (r *runs) valuesOf(it item) (placeholder.Values, error) {
 	return values, err
 }
 
-// printItem is runItem for a dry run.
+// printItem replaces runItem in a dry run.
 func (r *runs) printItem(_ context.Context, it item) error {
 	r.attempt.Calls.Begin()
 	values, err := r.valuesOf(it)
@@ -295,7 +299,8 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 		r.notePipeline(proc)
 		return nil
 	}
-	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE { // a shell's 126 or 127 may depend on the value
+	// A shell's status 126 or 127 may be caused by the item's value rather than by the worker.
+	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
 		failure.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
 	return failedRun{failure}
@@ -339,5 +344,5 @@ func (r *runs) await(ctx context.Context, proc *process, values placeholder.Valu
 	}
 }
 
-// slowBytes is how much of the values of a slow or failed run is shown.
+// slowBytes limits how much of a slow or failed run's values is shown.
 const slowBytes = 200

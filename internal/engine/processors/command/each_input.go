@@ -27,7 +27,7 @@ type item struct {
 	values func() (placeholder.Values, error)
 	// record returns the item's text and place.
 	record func() *processor.BadRecord
-	bytes  int64 // of input, for progress
+	bytes  int64 // the item's size in the input, for progress
 }
 
 // runPart runs the program for each item of a part.
@@ -65,7 +65,8 @@ func (r *runs) runFile(ctx context.Context, part processor.Part) error {
 	})
 }
 
-// pathOf returns the path at which the program finds a file: the user's own spelling where that works.
+// pathOf returns the path at which the program finds a file. It uses the user's own spelling of the path where
+// that works.
 func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) {
 	if err := part.Check(); err != nil {
 		return "", err
@@ -90,7 +91,7 @@ func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) 
 	return part.Name, err
 }
 
-// maxNameBytes is the length of the longest name in a file system. An object's name may be longer.
+// maxNameBytes is the maximum length of a file name in a file system. An object's name may be longer.
 const maxNameBytes = 255
 
 // placeCopy returns the path for a copy of a file, in a new folder that the program sees.
@@ -173,14 +174,14 @@ func (r *runs) runText(ctx context.Context, part processor.Part) error {
 	}
 	buffer := buffers.Get().(*[]byte)
 	defer buffers.Put(buffer)
-	left := part.Bytes // less than the text if that is compressed
+	left := part.Bytes // an underestimate if the text is compressed
 	for block, err := range format.Blocks(ctx, part, dialect, func() []byte { return *buffer }) {
 		for len(block.Text) > 0 && err == nil {
 			text := block.Text
 			line, offset := block.Next(dialect)
 			record := text[:len(text)-len(block.Text)]
 			if isFiller(dialect, record) {
-				r.index++ // it has a position
+				r.index++ // a skipped line still has a position
 				continue
 			}
 			size := min(int64(len(record)), left)
@@ -207,7 +208,7 @@ func isFiller(d *reader.Dialect, line []byte) bool {
 	return d.Format == reader.CSV && (len(reader.TrimLineEnd(line)) == 0 || d.IsComment(line))
 }
 
-// textValues returns the values of a record. Line is the record without its line end.
+// textValues returns the values of a record. The line argument is the record without its line ending.
 func (r *runs) textValues(d *reader.Dialect, part processor.Part, record, line []byte) (v placeholder.Values, err error) {
 	v.Whole = []string{string(line)}
 	switch d.Format {
@@ -226,7 +227,8 @@ func (r *runs) textValues(d *reader.Dialect, part processor.Part, record, line [
 	return v, nil
 }
 
-// csvValues returns a value for each of r.names. Header has the file's own columns, if they differ.
+// csvValues returns a value for each of r.names. The header argument lists the file's own columns, if they differ
+// from r.names.
 func (r *runs) csvValues(d *reader.Dialect, header []string, record []byte) ([]string, error) {
 	fields, err := d.Fields(record)
 	if err != nil {

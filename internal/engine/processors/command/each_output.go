@@ -15,7 +15,7 @@ import (
 // heldBytes is how much of a run's output stays in memory. The rest goes to a temporary file.
 const heldBytes = 256 << 10
 
-// runOutput holds the output of one run after another, until the run has succeeded.
+// runOutput buffers the output of a run until the run has succeeded. It is reused for the next run.
 type runOutput struct {
 	program *program
 	attempt *processor.Attempt

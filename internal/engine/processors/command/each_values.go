@@ -13,15 +13,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Lister finds the values of each run of a program, and starts no process.
+// Lister lists the values that each run of a program would get, without starting any process.
 type Lister struct {
 	// Step is the program.
 	Step *workpb.CommandStep
 	// Others is a text with further placeholders for the same items, such as the name of their outputs.
 	Others string
-	// Visit gets each record, with its key: the values that the placeholders refer to, or nil if they can't be read.
+	// Visit is called for each record. The key holds the values that the placeholders refer to, and is nil if they
+	// can't be read.
 	Visit func(key []string, value func() processor.Value) error
-	// Columns and KeyColumns are set by Run. They name Value.Columns and the values of a key.
+	// Columns and KeyColumns are set by Run. Columns has the names for Value.Columns, and KeyColumns the names for
+	// a key's values.
 	Columns, KeyColumns []string
 
 	used []int // the key's columns; nil if the key is the whole record
@@ -58,18 +60,22 @@ func (l *Lister) visit(r *runs, it item) error {
 		}
 	}
 	return l.Visit(key, func() processor.Value {
-		record := it.record() // finding a row's place is slow
+		// Do this only on demand, because locating a row in its file is slow.
+		record := it.record()
 		v.File, v.Offset, v.Record = record.File, record.Offset, record.Record
 		return v
 	})
 }
 
-// chooseKey leaves unused columns out of the key, and sorts the others, so that the user may add, edit and move columns.
+// chooseKey omits unused columns from the key, and sorts the rest by name. The key then stays the same if the user
+// adds, edits or reorders unused columns.
 func (l *Lister) chooseKey(r *runs) {
 	l.Columns = r.names
 	switch isJSON := r.in.Format == pb.Format_FORMAT_JSON; {
 	case r.in.Format == pb.Format_FORMAT_LINES, isJSON && r.command.UsesWhole():
-		l.KeyColumns = []string{"1"} // like one list, so that its values can move into a file
+		// Use the same name as for a single list of values, so that the key stays the same if the user moves the
+		// list into a file.
+		l.KeyColumns = []string{"1"}
 		return
 	case r.command.UsesWhole():
 		l.KeyColumns = r.names

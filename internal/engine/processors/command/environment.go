@@ -41,7 +41,8 @@ func inherited(b *box.Box, more map[string]string) []string {
 	return env
 }
 
-// variables describe a batch to its program. The file is empty unless the batch has exactly one.
+// variables returns the environment variables that describe a batch to its program. The variable for the file is
+// empty unless the batch has exactly one file.
 func variables(a *processor.Attempt, in processor.Input) map[string]string {
 	file := ""
 	if len(in.Parts) == 1 {
@@ -53,7 +54,7 @@ func variables(a *processor.Attempt, in processor.Input) map[string]string {
 	}
 }
 
-// environment returns a process's environment. A warm program's says nothing about the batch.
+// environment returns a process's environment. For a warm program, it doesn't describe the batch.
 func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
 	env := append(withResources(p.base(), a), markName+"="+mark)
 	for _, name := range []string{"HOME", "TMPDIR"} {
@@ -64,7 +65,7 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 	for name, value := range variables(a, in) {
 		if name == "MILLRACE_JOB" || name == "MILLRACE_STAGE" || value != "" && !p.step.GetOptions().GetWarm() {
 			env = append(env, name+"="+value)
-			if name == "MILLRACE_FILE" { // also under the names that Hadoop Streaming has for it
+			if name == "MILLRACE_FILE" { // also set Hadoop Streaming's names for this variable
 				env = append(env, "mapreduce_map_input_file="+value, "map_input_file="+value)
 			}
 		}
@@ -89,7 +90,8 @@ func withResources(base []string, a *processor.Attempt) []string {
 	}
 	threads := strconv.Itoa(max(a.Threads, 1))
 	env := append(slices.Clone(base), "MILLRACE_CPUS="+threads)
-	if i := slices.IndexFunc(base, sets(threadVariables[0])); i >= 0 { // MKL and OpenBLAS would follow it
+	// If the user set OMP_NUM_THREADS, use its value for all libraries, as MKL and OpenBLAS would by default.
+	if i := slices.IndexFunc(base, sets(threadVariables[0])); i >= 0 {
 		_, given, _ := strings.Cut(base[i], "=")
 		if n, _ := strconv.Atoi(given); n > 0 {
 			threads = given
@@ -106,7 +108,7 @@ func withResources(base []string, a *processor.Attempt) []string {
 	return env
 }
 
-// variableRune returns a character of a table's name as it is in the name of its variable.
+// variableRune maps a character of a table's name to its form in the name of the table's environment variable.
 func variableRune(c rune) rune {
 	if c > unicode.MaxASCII || !unicode.IsLetter(c) && !unicode.IsDigit(c) {
 		return '_'

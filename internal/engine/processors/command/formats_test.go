@@ -27,7 +27,7 @@ func TestCSVHasItsHeaderInEveryBatch(t *testing.T) {
 	if a.records != 2 {
 		t.Errorf("a whole file has %d records, want 2", a.records)
 	}
-	// A part of a file, as a pipe brings it.
+	// Use a part of a file, which the program gets through a pipe.
 	part := inFile(t, "a.csv", orders, pb.Format_FORMAT_CSV, rfc4180(true))
 	part.Parts[0].All = nil
 	part.Columns = []*workpb.Column{{Name: "id"}, {Name: "text"}}
@@ -40,7 +40,7 @@ func TestCSVHasItsHeaderInEveryBatch(t *testing.T) {
 	}
 }
 
-// What is decompressed has the header that it was written with.
+// A decompressed file keeps its original header.
 func TestWholeFilesArriveAsTheyAreWritten(t *testing.T) {
 	text := "\"id\",text\r\n1,a"
 	var packed bytes.Buffer

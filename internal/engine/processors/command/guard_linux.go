@@ -10,9 +10,9 @@ import (
 	"syscall"
 )
 
-// guardScript kills the programs of a dead worker. The guard is one shell per worker process. It reads a pipe
-// that only the worker holds, so it sees the worker's end whatever the cause. It finds processes by their
-// mark, even if they have left their process group.
+// guardScript kills the programs of a dead worker. Each worker process starts one shell that runs it, called the
+// guard. The guard reads a pipe that only the worker holds open, so it notices when the worker dies for any
+// reason. It finds processes by their mark, even if they have left their process group.
 const guardScript = `
 read -r end && exit 0
 quiet=0 sweeps=0
@@ -33,8 +33,9 @@ var guard struct {
 	holders int
 	process *os.Process
 	pipe    *os.File
-	status  *os.File     // its status in /proc, kept open because every run's end reads it
-	text    bytes.Buffer // what was last read from status
+	// status is the guard's status file in /proc. It stays open, because it is read at the end of every run.
+	status *os.File
+	text   bytes.Buffer // what was last read from status
 }
 
 // holdGuard keeps the guard running until release is called. Without /bin/sh there is no guard.
@@ -47,8 +48,8 @@ func holdGuard() (release func()) {
 	return sync.OnceFunc(releaseGuard)
 }
 
-// guardWasSignalled reports whether the guard has died, or is about to. A user never signals only the guard, so the signal
-// went to all of the worker's processes.
+// guardWasSignalled reports whether the guard has died, or is about to. A user never signals only the guard, so
+// this means that all of the worker's processes got the signal.
 func guardWasSignalled() bool {
 	guard.mu.Lock()
 	defer guard.mu.Unlock()

@@ -49,7 +49,7 @@ func (s *sink) WriteRecords(batch arrow.RecordBatch) error {
 	return s.fail
 }
 
-// attempt notes what a step says of itself.
+// attempt records what a step reports.
 type attempt struct {
 	processor.Attempt
 	mu             sync.Mutex
@@ -88,7 +88,7 @@ func (a *attempt) counted() map[string]int64 {
 	return maps.Clone(a.counters)
 }
 
-// texts is an input of lines that are in no file.
+// texts returns an input of lines that don't come from a file.
 func texts(parts ...string) processor.Input {
 	in := processor.Input{Format: pb.Format_FORMAT_LINES, MaxRecordBytes: 1 << 20}
 	for _, text := range parts {
@@ -122,7 +122,7 @@ func inFile(t *testing.T, name, content string, format pb.Format, csv *pb.Csv) p
 	return reader.Input([]*workpb.Split{{To: f.GetExtent(), Source: f}})
 }
 
-// step is a program and its options.
+// step returns the step for a program with the given options.
 func step(t *testing.T, options *pb.CommandOptions, argv ...string) processor.Step {
 	t.Helper()
 	s := New(&workpb.CommandStep{Argv: argv, Options: options}, nil)
@@ -134,7 +134,7 @@ func step(t *testing.T, options *pb.CommandOptions, argv ...string) processor.St
 	return s
 }
 
-// shell is a script with its options.
+// shell returns the step for a shell script with the given options.
 func shell(t *testing.T, options *pb.CommandOptions, script string) processor.Step {
 	t.Helper()
 	if options == nil {

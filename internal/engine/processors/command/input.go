@@ -20,9 +20,9 @@ type input struct {
 	cancel context.CancelFunc
 	over   atomic.Bool // the program has ended
 
-	// These are for a batch that is one whole file.
+	// The following fields are used for a batch that is one whole file.
 	text  io.ReadCloser
-	file  *os.File     // if not nil, the program reads it, and text is only counted
+	file  *os.File     // if set, the program reads it directly, and text is read only for counting
 	limit atomic.Int64 // write stops after this many bytes
 }
 
@@ -68,7 +68,7 @@ func (i *input) openWhole(ctx context.Context, a *processor.Attempt, in processo
 	}
 	file, err := part.File()
 	if err != nil {
-		return nil // reading the text gives the error
+		return nil // reading the text will report the error
 	}
 	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
 		i.file = file
@@ -96,8 +96,8 @@ func (i *input) copyWhole(to io.Writer, counter *format.Counter, a *processor.At
 	return err
 }
 
-// ended stops the input after the program has ended. Of a file, the part that the program didn't
-// read is not counted, unless the file's offset never moved.
+// ended stops the input after the program has ended. If the program read directly from a file, only the part that
+// it read is counted. But if the file's offset never moved, the whole file is counted.
 func (i *input) ended() {
 	if i.file == nil {
 		i.over.Store(true)

@@ -23,7 +23,7 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// workerTest asks the test's binary to be a worker that runs a family.
+// workerTest is the environment variable that makes the test binary act as a worker that runs the `family` script.
 const workerTest = "COMMAND_TEST_WORKER"
 
 func beWorker() {
@@ -35,8 +35,8 @@ func beWorker() {
 	}
 }
 
-// family starts a child, a grandchild and one that leaves the process group and
-// the session, and prints their numbers.
+// family starts a child, a grandchild, and a process that leaves the process group and the session. It prints
+// their PIDs.
 const family = `
 	sleep 1000 & echo $!
 	sh -c 'sleep 1000 & echo $!; wait' &

@@ -15,7 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// newsEvery is the interval at which a program's latest line is passed on. A shorter run has no news.
+// newsEvery is how often a program's latest line is sent to the progress display. A run shorter than this is not
+// displayed.
 const newsEvery = 400 * time.Millisecond
 
 // news is the state of a process's entry in the progress display.
@@ -83,7 +84,8 @@ func (p *process) show(latest *pb.RunningProgram) {
 	}
 }
 
-// latestLine returns the last line of the stream that the program has written to last.
+// latestLine returns the last line of standard output or standard error, whichever the program wrote to most
+// recently.
 func (r *report) latestLine() string {
 	out, outAt := r.stdout.lastLine()
 	if line, at := r.stderr.lastLine(); at.After(outAt) {
@@ -127,14 +129,16 @@ var escapes = regexp.MustCompile(`\x1b\[[0-?]*[ -/]*[@-~]`)
 // text returns the bytes without secrets and escapes, or false if they are binary. The caller holds mu.
 func (r *recent) text() (string, bool) {
 	text := r.secrets.Whole(string(r.bytes))
-	if r.total > int64(len(r.bytes)) { // it may begin with the rest of a secret
+	// The buffer has dropped older bytes, so it may begin with the end of a secret. Cut that part off.
+	if r.total > int64(len(r.bytes)) {
 		text = text[min(r.secrets.Longest(), len(text)):]
 	}
 	invalid := len(text) - len(strings.ToValidUTF8(text, ""))
 	if strings.Contains(text, "\x00") || invalid > utf8.UTFMax+len(text)/4 {
 		return "", false
 	}
-	return r.secrets.Whole(escapes.ReplaceAllString(text, "")), true // a colour may have split a secret
+	// Mask secrets again, because an escape sequence may have split one.
+	return r.secrets.Whole(escapes.ReplaceAllString(text, "")), true
 }
 
 // end returns the text for Failure.output.
@@ -147,7 +151,7 @@ func (r *recent) end() string {
 	return fmt.Sprintf("(%d bytes of binary data)", r.total)
 }
 
-// lastLine returns the last line with text, and the time of the last write; zero values if there is no such
+// lastLine returns the last non-blank line and the time of the last write, or zero values if there is no such
 // line. A carriage return also ends a line.
 func (r *recent) lastLine() (string, time.Time) {
 	r.mu.Lock()

@@ -21,7 +21,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// outFile is the file or folder that one run makes at {out}. It lies alone in a temporary folder.
+// outFile is the file or folder that one run creates at {out}. It is the only entry of a temporary folder.
 type outFile struct {
 	folder, name string
 	premade      bool
@@ -52,7 +52,8 @@ func newOutFile(a *processor.Attempt, name string, isFolder bool) (o *outFile, e
 	return o, err
 }
 
-// outName returns the last part of {out}. Programs choose their format by it, and some write it into the file.
+// outName returns the base name of {out}. The name matters: programs choose their output format by it, and some
+// write it into the file.
 func outName(final string, out *placeholder.Out, v placeholder.Values) string {
 	if final != "" && strings.HasSuffix(final, out.Extension) {
 		return final
@@ -61,8 +62,8 @@ func outName(final string, out *placeholder.Out, v placeholder.Values) string {
 	return cmp.Or(stem, v.Stem(), "out") + out.Extension
 }
 
-// list finds the files, and returns the other entries that the run has left in the folder. The error continues a
-// sentence about the program.
+// list fills in o.files, and returns any other entries that the run left in the folder. The error's text continues
+// a sentence whose subject is the program.
 func (o *outFile) list() (others []string, _ error) {
 	made := false
 	err := fs.WalkDir(os.DirFS(o.folder), ".", func(name string, entry fs.DirEntry, err error) error {
@@ -78,7 +79,8 @@ func (o *outFile) list() (others []string, _ error) {
 			return fmt.Errorf("made %.200q, whose name is not UTF-8 text: rename it, or pack the folder with tar", name)
 		case entry.Type().IsRegular():
 			o.files = append(o.files, name)
-		case !entry.IsDir(): // the worker would follow a link outside the sandbox
+		// Refuse links, because the worker would follow them outside the sandbox.
+		case !entry.IsDir():
 			return fmt.Errorf("made {out}%s a link or a special file: write a copy, as with cp -L", name[len(first):])
 		}
 		made = made || name != o.name || !o.premade
@@ -100,14 +102,14 @@ type filler struct {
 	command *placeholder.Command
 	names   placeholder.Names
 	made    *outFile // by the latest run; nil without {out}
-	// inFolder means that the item is one of a folder's files, so that its output is not the final one.
+	// inFolder means that the item is one of a folder's files, so its output is only a part of the final output.
 	inFolder bool
 }
 
-// busySlots has the values of {%} that the processes of this worker use.
+// busySlots holds the values of {%} that this worker's processes are using.
 var busySlots sync.Map
 
-// takeSlot returns the lowest number that no other run of the step has.
+// takeSlot returns the lowest slot number that no other run of the step is using.
 func (f *filler) takeSlot() (slot int, free func()) {
 	type key struct {
 		job, program string

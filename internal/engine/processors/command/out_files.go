@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file makes the files at {out} the input of the next step.
+// This file passes the files at {out} to the next step as its input.
 
 // passFile passes on the content of one file, or a record that describes it.
 func (f *filler) passFile(ctx context.Context, folder, name string, in processor.Input, to *runOutput) error {
@@ -48,8 +48,9 @@ func (f *filler) passFile(ctx context.Context, folder, name string, in processor
 	return nil
 }
 
-// runMade runs the program for each file that the previous program has made. The outputs for the files of a folder
-// form a folder again. But a program that writes the final output itself gets the folder as a whole, like tar.
+// runMade runs the program for each file that the previous program made. If these files are in a folder, their
+// outputs form a folder too. As an exception, a program that writes the final output itself, such as tar, gets the
+// whole folder at once.
 func (r *runs) runMade(ctx context.Context) error {
 	previous := *r.attempt.Single
 	input := &outFile{folder: filepath.Dir(previous.Made), name: filepath.Base(previous.Made)}
@@ -85,7 +86,8 @@ func (r *runs) runMade(ctx context.Context) error {
 func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous processor.Single) error {
 	path := filepath.Join(folder, name)
 	r.in.Parts, r.madeName = []processor.Part{{Name: path, Given: previous.Item}}, name
-	if r.step.GetReadsStdin() { // a copy, because it may be compressed
+	// Give the program a copy of the text, because the file may be compressed.
+	if r.step.GetReadsStdin() {
 		text, err := newOutFile(r.attempt, "stdin", false)
 		if err != nil {
 			return err
@@ -105,8 +107,9 @@ func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous pr
 	})
 }
 
-// watchInput returns a check for the end of a run. It fails a program that has printed nothing, and has instead
-// changed its temporary input or written beside it, as gzip and sed -i do. Its output file would be empty.
+// watchInput returns a check to call at the end of a run. The check fails if the program printed nothing, and
+// instead changed its temporary input or wrote a file next to it, as sed -i and gzip do. Without the check, the
+// output file would be empty.
 func (r *runs) watchInput(path string) (check func() error) {
 	if !r.step.GetGetsFiles() || r.command.Out != nil || r.attempt.Output == nil {
 		return func() error { return nil }
@@ -124,7 +127,7 @@ func (r *runs) watchInput(path string) (check func() error) {
 	}
 }
 
-// gather moves the latest run's {out} into the folder of all outputs, at the place that its input had.
+// gather moves the latest run's {out} into the folder of all outputs, at the same relative path as its input.
 func (r *runs) gather() error {
 	_, inner, _ := strings.Cut(r.madeName, "/")
 	to := filepath.Join(r.gathered.path(), filepath.Dir(inner), r.made.name)

@@ -27,14 +27,14 @@ func NewPool(step *workpb.CommandStep, name string, in *box.Box) Pool {
 // Warm is a process of a Pool.
 type Warm = warmProcess
 
-// Borrow takes an idle process, or starts one. The caller ends with Return or Discard.
+// Borrow takes an idle process, or starts one. The caller must call Return or Discard when it is done.
 func (p Pool) Borrow(a *processor.Attempt, in processor.Input) (*Warm, error) { return p.borrow(a, in) }
 
 // Return keeps a process for later batches.
 func (p Pool) Return(k *Warm) { p.keep(k) }
 
-// Exit ends a process whose output has ended or makes no sense, and says how it ended. Only the reader
-// of Stdout may call it.
+// Exit stops a process whose output has ended or is invalid, and returns a failure that describes how it ended.
+// Only the reader of Stdout may call it.
 func (p Pool) Exit(k *Warm) *processor.Failure {
 	k.awaitOwnExit()
 	k.Discard()
@@ -50,7 +50,7 @@ func (k *warmProcess) Stdin() io.Writer { return k.stdin }
 // Stdout returns the process's standard output.
 func (k *warmProcess) Stdout() io.Reader { return k.out }
 
-// Printed returns the end of the standard error since Borrow.
+// Printed returns the last part of what the process has written to standard error since Borrow.
 func (k *warmProcess) Printed() string {
 	k.report.catchUp(k.stderr)
 	return k.report.end()
@@ -67,7 +67,7 @@ func (k *warmProcess) ReportTo(a *processor.Attempt) {
 	k.report.attempt = a
 }
 
-// Discard ends the process, and waits for that. It may be called several times.
+// Discard stops the process, and waits until it has ended. It may be called several times.
 func (k *warmProcess) Discard() {
 	k.stdin.Close() // a process that handles SIGTERM must not wait for more input
 	k.kill()
@@ -79,7 +79,7 @@ func (k *warmProcess) Discard() {
 // system call, and the worker can read it even if the process hangs or has crashed.
 type cursor struct {
 	file *os.File
-	fd   int           // in the process
+	fd   int           // the file's descriptor in the process
 	last atomic.Uint32 // the value when the file was closed
 }
 
@@ -107,7 +107,8 @@ func (k *warmProcess) CursorFD() int { return k.cursor.fd }
 // Cursor returns the number that the process has last written to its cursor.
 func (k *warmProcess) Cursor() uint32 { return k.cursor.read() }
 
-// Calling reports whether the process has set the number after its cursor, as it does while it makes calls.
+// Calling reports whether the process is making calls. The process signals this by setting the number that follows
+// the cursor in the file.
 func (k *warmProcess) Calling() bool {
 	var value [4]byte
 	_, err := k.cursor.file.ReadAt(value[:], 4)

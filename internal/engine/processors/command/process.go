@@ -22,7 +22,8 @@ const (
 	// pipeGrace is how long a pipe may stay open after the program and its children were killed.
 	// Only a process that has escaped can still hold it.
 	pipeGrace = time.Second
-	// After that, reads wait for lastReadWait, and take at most leftBytes: more than a pipe holds.
+	// Once pipeGrace is over, each read waits at most lastReadWait, and all reads together take at most leftBytes,
+	// which is more than a pipe holds.
 	lastReadWait = 10 * time.Millisecond
 	leftBytes    = 2 << 20
 	// copyBytes is how much is read at once. A read or write of largeBytes enlarges the pipe.
@@ -45,26 +46,27 @@ type process struct {
 	outFolder  string // as in launch
 	unfinished string // the name of a child that was killed, and may not have finished {out}
 
-	// finish sets these if the program reached a limit.
+	// finish sets these fields if the program reached a limit.
 	lacksMemory, lacksProcesses bool
 
-	stdin, stderr *os.File // our ends; stdin is nil when it is a file
+	stdin, stderr *os.File // the worker's ends of the pipes; stdin is nil if the program reads a file
 	stdout        *stdoutPipe
 	reported      chan struct{}
 
-	wantsTerminal bool        // reap has killed it for that reason
-	groupGone     atomic.Bool // pid may belong to another process
+	wantsTerminal bool        // reap killed the program because it used the terminal
+	groupGone     atomic.Bool // the group has ended, so pid may have been reused
 
 	mu     sync.Mutex
-	ended  bool // with its children
-	killed bool // by us
+	ended  bool // the program and its children have ended
+	killed bool // the worker killed the program
 }
 
-// stdoutPipe is a program's standard output. A slow reader still gets what the pipe holds at the deadline.
+// stdoutPipe is a program's standard output. After the deadline, a slow reader still gets the data that the pipe
+// held at the deadline.
 type stdoutPipe struct {
 	*os.File
 	ended bool
-	left  int // the most bytes to read after the deadline
+	left  int // how many bytes may still be read after the deadline
 }
 
 // Read reads from the pipe.
@@ -79,7 +81,8 @@ func (o *stdoutPipe) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// startProcess starts a program in a folder; the worker's if that is empty. The process takes over the cell.
+// startProcess starts a program in the given folder, or in the worker's folder if the argument is empty. The
+// process takes ownership of the cell.
 func startProcess(cell *box.Cell, command *box.Command, folder string, l launch, r *report) (*process, error) {
 	defer command.Close()
 	p := &process{report: r, cell: cell, outFolder: l.outFolder, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
@@ -120,7 +123,7 @@ func (p *process) feed(in *input) error {
 	defer p.stdin.Close()
 	err := ignoreClosed(chain.Caught(func() error { return in.write(&growingPipe{pipe: p.stdin}) }))
 	if in.over.Load() {
-		return nil // its input was stopped with it
+		return nil // the program has ended, which interrupted the write
 	}
 	if err != nil {
 		p.kill()
@@ -128,7 +131,7 @@ func (p *process) feed(in *input) error {
 	return err
 }
 
-// ignoreClosed returns nil for the errors with which a pipe ends.
+// ignoreClosed returns nil if err only means that the pipe was closed.
 func ignoreClosed(err error) error {
 	if errors.Is(err, syscall.EPIPE) || errors.Is(err, os.ErrClosed) || errors.Is(err, os.ErrDeadlineExceeded) {
 		return nil
@@ -169,8 +172,8 @@ var termGrace = 5 * time.Second
 // SetGrace sets the time from SIGTERM to SIGKILL for all programs. Call it before the first one starts.
 func SetGrace(grace time.Duration) { termGrace = grace }
 
-// kill sends SIGTERM to the program and its descendants, waits up to termGrace for their end, and then
-// sends SIGKILL. It holds the lock throughout, so that children can clean up after their parent's exit.
+// kill sends SIGTERM to the program and its descendants, waits up to termGrace for them to exit, and then sends
+// SIGKILL. It holds the lock throughout, so that children can clean up after their parent has exited.
 func (p *process) kill() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -193,7 +196,8 @@ func waitWhile(holds func() bool, limit time.Duration) {
 	}
 }
 
-// signalGroup signals the program's process group, and reports whether that still exists. Signal 0 only asks.
+// signalGroup signals the program's process group, and reports whether the group still exists. Signal 0 only
+// checks for existence.
 func (p *process) signalGroup(signal syscall.Signal) bool {
 	if !p.groupGone.Load() && errors.Is(syscall.Kill(-p.pid, signal), syscall.ESRCH) {
 		p.groupGone.Store(true)
@@ -201,7 +205,7 @@ func (p *process) signalGroup(signal syscall.Signal) bool {
 	return !p.groupGone.Load()
 }
 
-// failure returns a failure with the ends of the program's standard error and standard output.
+// failure returns a failure that includes the last part of the program's standard error and standard output.
 func (p *process) failure(class pb.OutcomeClass, format string, args ...any) *processor.Failure {
 	f := processor.Fail(class, format, args...)
 	f.Detail.Detail, f.Detail.Output = p.report.end(), p.report.stdout.end()
@@ -216,8 +220,8 @@ func (p *process) died() bool {
 	return p.wantsTerminal || p.status.ExitStatus() != 0 && !byUs
 }
 
-// reap waits for the program's own exit. The system stops a program that uses the terminal, because its
-// process group is in the background. It could never go on, so reap kills it.
+// reap waits for the program itself to exit. If the program uses the terminal, the system stops it, because its
+// process group is in the background. It could never continue, so reap kills it.
 func (p *process) reap() {
 	for {
 		_, err := syscall.Wait4(p.pid, &p.status, syscall.WUNTRACED, nil)
@@ -229,7 +233,7 @@ func (p *process) reap() {
 		case p.status.Exited(), p.status.Signaled():
 			return
 		case stop != syscall.SIGTTIN && stop != syscall.SIGTTOU:
-		case p.wantsTerminal: // it has asked again while it cleaned up
+		case p.wantsTerminal: // it used the terminal again while cleaning up
 			p.signalGroup(syscall.SIGKILL)
 		default:
 			p.wantsTerminal = true
@@ -248,7 +252,7 @@ func (p *process) end() {
 	p.limitPipes()
 }
 
-// limitPipes ends the pipes of a program that has ended, even if a detached process holds them.
+// limitPipes sets a deadline on the pipes of a program that has ended, in case a detached process keeps them open.
 func (p *process) limitPipes() {
 	deadline := time.Now().Add(pipeGrace)
 	_ = p.stdout.SetReadDeadline(deadline)

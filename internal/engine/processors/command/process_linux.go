@@ -58,12 +58,13 @@ func killMarked(mark string, program int) {
 	}
 }
 
-// marked lists processes that have a mark, and are younger than a program. It is empty only if there is none.
+// marked lists processes that have the mark and started after the program. The list is empty only if no such
+// process exists.
 func marked(mark string, program int) []int {
 	for range maxSweeps {
 		last := lastPID()
 		if last == program {
-			break // nothing was started since
+			break // no process has started since the program
 		}
 		if found, unsure := withMark(younger(program, last), mark+"\x00"); len(found) > 0 || !unsure {
 			return found
@@ -109,7 +110,7 @@ func younger(program, last int) []int {
 	return listYounger(program, last)
 }
 
-// listYounger is younger without the IDs of threads.
+// listYounger is like younger, but omits the IDs of threads.
 func listYounger(program, last int) []int {
 	dir, err := os.Open("/proc")
 	if err != nil {
@@ -127,8 +128,8 @@ func listYounger(program, last int) []int {
 	return pids
 }
 
-// withMark selects the processes whose mark begins with a text. It is unsure if a process was in exec, where it
-// shows no environment.
+// withMark returns the processes whose mark begins with start. It reports unsure if a process was in the middle of
+// exec, when its environment appears empty.
 func withMark(pids []int, start string) (found []int, unsure bool) {
 	mark := []byte(markName + "=" + start)
 	for _, pid := range pids {
@@ -157,8 +158,8 @@ const (
 // kernelThread is the flag PF_KTHREAD.
 const kernelThread = 0x00200000
 
-// wasInExec reports whether a process showed no environment because it was in exec: it is alive, and its
-// environment is not set up yet, or is not empty any more.
+// wasInExec reports whether a process's environment appeared empty because the process was in exec. That is the
+// case if the process is alive, and its environment is either not set up yet or no longer empty.
 func wasInExec(stat string) bool {
 	text, err := os.ReadFile(stat)
 	_, rest, named := bytes.Cut(text[bytes.LastIndexByte(text, ')')+1:], []byte{' '})

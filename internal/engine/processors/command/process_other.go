@@ -15,7 +15,7 @@ func attributes(*box.Cell) *syscall.SysProcAttr { return &syscall.SysProcAttr{Se
 // enlarge does nothing: pipes have a fixed size here.
 func enlarge(*os.File) {}
 
-// Without /proc, single processes can't be found.
+// Without /proc, individual processes can't be found.
 func marked(string, int) []int  { return nil }
 func markedGroups() []int       { return nil }
 func (*process) writers() []int { return nil }
@@ -27,7 +27,7 @@ func nameOfAny(pids []int) string {
 	return unknownChild
 }
 
-// members returns the ID of the program's group, if that has a process.
+// members returns the ID of the program's process group, if the group still has a process.
 func (p *process) members() []int {
 	if !p.signalGroup(0) {
 		return nil

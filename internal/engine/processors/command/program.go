@@ -127,7 +127,8 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	outErr := chain.Caught(func() error { return p.take(proc, out) })
 	enough := errors.Is(outErr, processor.ErrEnough)
 	if enough {
-		proc.stdout.Close() // as in a shell: its next write gets SIGPIPE, and its exit status is ignored
+		// As in a shell pipeline, the program gets SIGPIPE on its next write, and its exit status is ignored.
+		proc.stdout.Close()
 	} else if outErr != nil {
 		proc.kill() // its output has no reader
 	}
@@ -165,7 +166,7 @@ func (p *program) notePipeline(proc *process) {
 	}
 }
 
-// asFailedRun marks the failure of a process as that of its run.
+// asFailedRun marks a process's failure as a failed run.
 func asFailedRun(err error) error {
 	if failure, ok := errors.AsType[*processor.Failure](err); ok {
 		failure.Detail.FailedRun = true
@@ -185,7 +186,7 @@ func (p *program) take(proc *process, out processor.Output) error {
 	return proc.copyOut(io.Discard)
 }
 
-// stopped returns the cause of a context's end, with the end of the program's standard error.
+// stopped returns the reason why the context ended, together with the last part of the program's standard error.
 func (p *program) stopped(ctx context.Context, proc *process) error {
 	return errors.Join(context.Cause(ctx), proc.failure(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name))
 }
@@ -199,15 +200,16 @@ func (p *program) succeeded(proc *process) bool {
 	return code == 0 && len(ok) == 0 || slices.Contains(ok, uint32(code))
 }
 
-// judge is exitFailure, except that it cancels the attempt if the worker's shutdown may have ended the process.
+// judge is like exitFailure, but cancels the attempt if the worker's shutdown may have ended the process.
 func (p *program) judge(ctx context.Context, proc *process) error {
 	err := p.exitFailure(proc)
 	failure, _ := errors.AsType[*processor.Failure](err)
 	return cmp.Or(proc.checkShutdown(ctx, failure), err)
 }
 
-// checkShutdown is Shutdown.Check for a process that has ended. The failure is nil after a success. That counts
-// during a drain, unless the program got the signal too: it may have trapped it, and left half of its output.
+// checkShutdown calls Shutdown.Check for a process that has ended. The failure is nil if the process succeeded. A
+// success is accepted even while the worker drains, unless the program got the signal too: it may have trapped the
+// signal and left its output incomplete.
 func (p *process) checkShutdown(ctx context.Context, failure *processor.Failure) error {
 	shutdown, ran := p.report.current().Shutdown, time.Since(p.began)
 	switch {
@@ -259,7 +261,7 @@ func (p *program) exitFailure(proc *process) error {
 	return f
 }
 
-// shellStatuses are a shell's statuses for a program that it can't start. Another worker may have it.
+// shellStatuses are the exit statuses of a shell that can't start a program. Another worker may have that program.
 var shellStatuses = map[int]string{126: ": a program in it can't be run", 127: ": a program in it was not found"}
 
 // lastLine quotes the last line of a program's standard error.
@@ -290,7 +292,8 @@ type launch struct {
 	stdin   *os.File // nil for a pipe
 	mark    string
 	visible string // a folder that the process can use in its sandbox; may be empty
-	// outFolder holds {out}. If it is set, standard output only has messages, and joins standard error.
+	// outFolder holds {out}. If it is set, standard output carries only messages, and is merged into standard
+	// error.
 	outFolder string
 }
 
@@ -327,7 +330,7 @@ func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) 
 	return proc, nil
 }
 
-// locate returns the program's executable and its working directory; empty for the worker's.
+// locate returns the program's executable and its working directory. An empty directory means the worker's own.
 func (p *program) locate(a *processor.Attempt) (path, folder string, err error) {
 	if a.Programs != nil {
 		if folder, err = a.Programs(); err != nil {

@@ -33,7 +33,7 @@ func TestBytesPassUntouched(t *testing.T) {
 	}
 }
 
-// late takes nothing until the time of a program that has ended is over.
+// late is an output that accepts nothing until the grace period of an exited program is over.
 type late struct {
 	sink
 	waited bool
@@ -118,7 +118,7 @@ func TestExitStatuses(t *testing.T) {
 	}
 }
 
-// What one worker lacks another may have.
+// If one worker can't run a program, another worker may be able to.
 func TestProgramsThatCantBeRun(t *testing.T) {
 	plain := filepath.Join(t.TempDir(), "plain")
 	if err := os.WriteFile(plain, []byte("no program"), 0o700); err != nil {
@@ -156,7 +156,7 @@ func TestStdinMayBeClosedEarly(t *testing.T) {
 	}
 }
 
-// A counting output shows that a gigabyte needs no memory.
+// discard is an output that only counts bytes. It shows that a gigabyte of output needs no memory.
 type discard struct{ n int64 }
 
 func (d *discard) Write(p []byte) (int, error) { d.n += int64(len(p)); return len(p), nil }
@@ -278,7 +278,7 @@ func TestASecretIsHiddenAcrossReads(t *testing.T) {
 	}
 }
 
-// Bytes that are not UTF-8 grow when they are replaced: the end must stay.
+// Invalid UTF-8 grows when it is replaced. The end of the text must survive anyway.
 func TestLastWordsThatAreNotTextKeepTheirEnd(t *testing.T) {
 	r := &report{attempt: &processor.Attempt{}}
 	r.take(append(bytes.Repeat([]byte("x\xff"), 2*maxDetail), "\nthe end\n"...))

@@ -32,8 +32,8 @@ type report struct {
 	mu      sync.Mutex
 	attempt *processor.Attempt
 	line    []byte // the line that is not yet complete
-	tail    []byte // at least the last maxDetail bytes of other lines
-	unsent  []byte // other lines of the latest read, which go to the log together
+	tail    []byte // at least the last maxDetail bytes of ordinary lines
+	unsent  []byte // ordinary lines from the latest read, which are logged together
 	buffer  []byte
 }
 
@@ -85,8 +85,8 @@ func (r *report) catchUp(pipe *os.File) {
 	}
 }
 
-// drain reads a pipe without waiting, and reports whether it has ended. It holds the lock
-// throughout, so that catchUp waits for text that follow has read.
+// drain reads a pipe without blocking, and reports whether the pipe has ended. It holds the lock throughout, so
+// that catchUp can't return before the text that follow has read is processed.
 func (r *report) drain(fd int) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -120,7 +120,7 @@ func (r *report) take(text []byte) {
 		if n := len(r.line); r.line[n-1] == '\n' {
 			r.takeLine(0)
 		} else if n > maxReportLine {
-			r.takeLine(r.secrets.Longest()) // the end may be the start of a secret
+			r.takeLine(r.secrets.Longest()) // hold back the end, which may be the start of a secret
 		}
 	}
 	r.log()

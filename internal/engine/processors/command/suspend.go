@@ -11,7 +11,7 @@ import (
 )
 
 var (
-	// started has each *process that has not ended as a key.
+	// started is the set of processes that have not ended. Its keys have the type *process.
 	started sync.Map
 	// starting keeps programs from starting during Suspend.
 	starting sync.RWMutex
@@ -27,10 +27,11 @@ func (p *process) spawn(command *box.Command, attributes *os.ProcAttr) error {
 	}
 	p.pid, p.began = handle.Pid, time.Now()
 	started.Store(p, nil)
-	return handle.Release() // reap waits by the PID, to see stops too
+	return handle.Release() // reap waits by PID instead, which also reports stops
 }
 
-// Suspend stops all programs while a function runs. A terminal's Ctrl-Z doesn't reach their process groups.
+// Suspend stops all programs while the function `during` runs. It is needed because a terminal's Ctrl-Z doesn't
+// reach their process groups.
 func Suspend(during func()) {
 	starting.Lock()
 	defer starting.Unlock()

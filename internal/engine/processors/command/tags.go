@@ -31,8 +31,8 @@ func fileTags(in processor.Input) []printed.Tag {
 	return []printed.Tag{{Name: "filename", Value: name}}
 }
 
-// tagsOf returns the tags of a run for one item. A line is named like one list, because the output may have
-// the column line.
+// tagsOf returns the tags of a run for one item. The tag for an input line is named "1", as for a single list of
+// values, because the output may have its own column named `line`.
 func (r *runs) tagsOf(values placeholder.Values) (tags []printed.Tag) {
 	switch {
 	case !r.step.GetOptions().GetTag():

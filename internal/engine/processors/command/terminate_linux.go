@@ -11,7 +11,8 @@ import (
 	"syscall"
 )
 
-// terminate sends SIGTERM to a program and its descendants. The result reports whether one still runs.
+// terminate sends SIGTERM to a program and its descendants. The returned function reports whether any of them is
+// still running.
 func (p *process) terminate() (running func() bool) {
 	p.signalGroup(syscall.SIGTERM)
 	left := p.family()
@@ -36,7 +37,8 @@ func (p *process) members() []int {
 	return slices.DeleteFunc(append(listYounger(p.pid, lastPID()), p.pid), func(pid int) bool { return groupOf(pid) != p.pid })
 }
 
-// family lists the running processes that are in the program's group or have its mark, some of them twice.
+// family lists the running processes that are in the program's group or have its mark. The list may contain
+// duplicates.
 func (p *process) family() []int {
 	found, _ := withMark(listYounger(p.pid, lastPID()), p.mark+"\x00")
 	return append(found, p.members()...)
@@ -54,13 +56,15 @@ func (p *process) writers() []int {
 		links, _ := filepath.Glob("/proc/" + strconv.Itoa(pid) + "/fd/*")
 		return !slices.ContainsFunc(links, func(link string) bool {
 			target, _ := os.Readlink(link)
-			isOut := p.outFolder != "" && strings.Contains(target, "/"+filepath.Base(p.outFolder)+"/") // its parents may be links
+			// Match only the folder's base name, because its parents may be symbolic links.
+			isOut := p.outFolder != "" && strings.Contains(target, "/"+filepath.Base(p.outFolder)+"/")
 			return isOut || slices.Contains(pipes, target)
 		})
 	})
 }
 
-// nameOfAny returns the name of the last process that is no sandbox's init process; empty if there is none.
+// nameOfAny returns the name of the last listed process that is not a sandbox's init process, or "" if there is
+// none.
 func nameOfAny(pids []int) string {
 	for _, pid := range slices.Backward(pids) {
 		text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/comm")

@@ -24,7 +24,7 @@ func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
 	failure(t, s.Run(ctx, &a.Attempt, texts("a\n"), &sink{}), pb.OutcomeClass_OUTCOME_CLASS_CANCELLED)
 }
 
-// The outer shell dies of SIGTERM at once, and its child still gets time.
+// The outer shell dies of SIGTERM immediately, but its child still gets time to clean up.
 func TestAStoppedProgramCanCleanUp(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	const child = `sh -c 'trap "seq 100000 | sort >/dev/null && touch $0; exit" TERM; sh -c "echo >&2; exec sleep 1000" & wait' `

@@ -28,9 +28,9 @@ type warmProcess struct {
 	// State belongs to the user of a Pool. It is nil in a new process.
 	State any
 
-	out    *bufio.Reader // of its standard output
+	out    *bufio.Reader // reads the program's standard output
 	exited chan struct{}
-	finish func() // process.finish, once
+	finish func() // calls process.finish at most once
 }
 
 // Run sends one batch to a warm program. A failure kills the program.
@@ -102,7 +102,7 @@ func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*warmProcess, e
 	return k, nil
 }
 
-// answer sends a batch and takes its answer at the same time.
+// answer sends a batch to the program, and reads the program's answer concurrently.
 func (w *warm) answer(ctx context.Context, k *warmProcess, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	sent := make(chan error, 1)
 	go func() {
@@ -134,14 +134,16 @@ func (k *warmProcess) awaitOwnExit() {
 	}
 }
 
-// discard kills a program after a failure, and returns its exit status if that explains more.
+// discard kills a program after a failure. It returns the program's exit status instead of err if the status
+// explains the failure better.
 func (w *warm) discard(ctx context.Context, k *warmProcess, err error) error {
 	k.Discard()
 	if ctx.Err() != nil {
 		return w.stopped(ctx, k.process)
 	}
 	if k.died() {
-		err = cmp.Or(w.judge(ctx, k.process), err) // even an accepted status is a failure without an answer
+		// Keep err if the status is an accepted one: exiting without an answer is still a failure.
+		err = cmp.Or(w.judge(ctx, k.process), err)
 	}
 	return k.detailed(err)
 }

@@ -23,7 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// warmTest asks the test's binary to be a warm program.
+// warmTest is the environment variable that makes the test binary act as a warm program.
 const warmTest = "COMMAND_TEST_WARM"
 
 var answerSchema = arrow.NewSchema([]arrow.Field{
@@ -31,7 +31,7 @@ var answerSchema = arrow.NewSchema([]arrow.Field{
 	{Name: "pid", Type: arrow.PrimitiveTypes.Int64},
 }, nil)
 
-// beWarm answers each stream with its strings in capitals and its own number.
+// beWarm answers each stream with the stream's strings in upper case, and with its own number.
 func beWarm() {
 	in, out := bufio.NewReader(os.Stdin), bufio.NewWriter(os.Stdout)
 	for {
@@ -180,7 +180,7 @@ func TestArrowOutputOfAPlainProgram(t *testing.T) {
 	}
 }
 
-// python is what the package's documentation shows.
+// python is the example from the package's documentation.
 const python = `
 import sys, pyarrow as pa, pyarrow.compute as pc
 source, sink = sys.stdin.buffer, sys.stdout.buffer
@@ -210,8 +210,8 @@ func TestWarmPython(t *testing.T) {
 	}
 }
 
-// A column of nothing but nulls is one like others, though Arrow's reader leaves out
-// what its check of records looks for.
+// A column with only nulls is valid, although Arrow's reader omits data that Arrow's own record validation
+// expects.
 func TestNullsOfPrograms(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "n", Type: arrow.PrimitiveTypes.Int64},

@@ -14,12 +14,12 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// carefulCalls is how many calls after each pulse are watched, and can always be undone. That costs up to
-// a microsecond each. A function that makes more calls in a pulse is cheap to repeat.
+// carefulCalls is how many calls after each pulse are careful: they are timed, and their output can always be
+// undone. That costs up to a microsecond per call. A function that makes more calls per pulse is cheap to repeat.
 const carefulCalls = 512
 
-// openCalls is how many calls after each pulse can release the records behind them. That costs about 10 ns
-// each, which would slow a function that makes more calls.
+// openCalls is how many calls after each pulse are open: while they run, the following records can be released to
+// other batches. That costs about 10 ns per call, which would slow down a function that makes more calls.
 const openCalls = 1 << 17
 
 // caller calls a function of one record under the rules of processor.Calls.
@@ -28,14 +28,15 @@ type caller[R any] struct {
 	ctx     context.Context
 	f       func(R) error
 	results results
-	took    time.Duration // of the latest call; 0 unless it was careful
+	took    time.Duration // the duration of the latest call; 0 unless it was careful
 	isRetry bool          // the batch begins with a retry
 
 	slow     *time.Timer
 	mu       sync.Mutex
-	watching bool // a call runs, so the current record doesn't change
+	watching bool // a call is running, so the current record doesn't change
 
-	// moving is locked except during an open call, so that release finds the current record.
+	// moving is locked except during an open call (see openCalls), so that release can safely read the current
+	// record.
 	moving   sync.Mutex
 	ended    bool
 	stopLate func() // nil before the first call
@@ -63,7 +64,7 @@ func (c *caller[R]) end() {
 	}
 }
 
-// release gives up the records behind the running call.
+// release gives the records after the running call's record to other batches.
 func (c *caller[R]) release() {
 	c.moving.Lock()
 	defer c.moving.Unlock()
@@ -128,8 +129,8 @@ func (c *caller[R]) try(record R) (err error) {
 	return err
 }
 
-// settle follows a call that was slow, or has failed with err. It repeats a failed call, and gives its
-// record up if no call succeeds.
+// settle handles a call that was slow, or that failed with err. It retries a failed call, and gives up on the
+// record if no retry succeeds.
 func (c *caller[R]) settle(record R, err error) error {
 	shown := c.Calls.Item(format.ReportOf(c.bad("")))
 	for retry := c.Calls.Rules().FirstRetry + 1; ; retry++ {
@@ -149,11 +150,11 @@ func (c *caller[R]) settle(record R, err error) error {
 		case err == nil:
 			shown.Succeeded()
 			return c.results.keep()
-		case !failed: // a bad record keeps what it has emitted
+		case !failed: // keep the values that were emitted for a bad record
 			must(c.results.keep())
 			return shown.GaveUp(reason, err)
 		case !c.results.drop():
-			return failure // the batch runs again
+			return failure // some values were already written, so the whole batch must run again
 		case last:
 			return shown.GaveUp(reason, c.guarded().GiveUp(c.mark(), c.bad(reason), failure))
 		}
@@ -174,7 +175,7 @@ func (c *caller[R]) settle(record R, err error) error {
 	}
 }
 
-// watch begins or ends the watch over a call.
+// watch starts or stops watching the current call.
 func (c *caller[R]) watch(on bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// runCalls runs a function over some lines under rules.
+// runCalls runs a function over the given lines, under the rules in calls.
 func runCalls(t *testing.T, f Function, calls *processor.Calls, lines string) (*sink, error) {
 	a, out := newAttempt(t), &sink{}
 	a.Calls = calls
@@ -49,7 +49,7 @@ func TestFailedCallLeavesNoValues(t *testing.T) {
 	}
 }
 
-// Values that were already combined can't be taken back, so the batch must not count.
+// Values that were already combined can't be taken back, so the whole batch must fail.
 func TestCheapKeyedCallFailsItsBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := Keyed("keys", func(line string, emit func(string, int64)) error {

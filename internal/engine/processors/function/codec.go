@@ -14,8 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// values says how the values of a keyed function become columns: in sorted streams by codec, and
-// in the result by the other fields.
+// values says how the values of a keyed function become columns. Sorted streams use codec, and the result uses the
+// other fields.
 type values[V any] struct {
 	codec   sorted.Codec[V]
 	columns []*workpb.Column
@@ -26,8 +26,8 @@ type values[V any] struct {
 // valueName is the column of a value that is not a struct.
 const valueName = "value"
 
-// valuesOf finds how values of type V become columns. A type with a binary encoding travels in
-// that. In the result it is text, if it has a text encoding too.
+// valuesOf finds how values of type V become columns. A type with a binary encoding is transferred in that
+// encoding. In the result, it is written as text if it also has a text encoding.
 func valuesOf[V any]() (v values[V], err error) {
 	t := reflect.TypeFor[V]()
 	_, marshals := any(new(V)).(encoding.BinaryMarshaler)
@@ -59,7 +59,7 @@ func valuesOf[V any]() (v values[V], err error) {
 	return v, nil
 }
 
-// allColumnsOf is columnsOf, but refuses a struct with a field that has no column.
+// allColumnsOf is like columnsOf, but refuses a struct in which some field has no column.
 func allColumnsOf(t reflect.Type) ([]column, error) {
 	for _, f := range reflect.VisibleFields(t) {
 		if _, _, ok := nameOf(f); !ok && !f.Anonymous {

@@ -16,31 +16,30 @@ import (
 )
 
 const (
-	// emitBytes is how much text gathers before it goes out.
+	// emitBytes is how much text is buffered before it is written.
 	emitBytes = 128 << 10
-	// emitRows and emitData bound a record batch: its rows, and the bytes of
-	// any of its columns.
+	// emitRows limits the rows of a record batch, and emitData the bytes in any one of its columns.
 	emitRows = 8 << 10
 	emitData = 4 << 20
 )
 
-// emitter makes an attempt's function emit, and the results that it adds to.
+// emitter creates the emit function for an attempt, and the results to which that function adds values.
 type emitter[O any] func(ctx context.Context, e *env) (emit func(O), r results)
 
 // results has the values that a function has emitted.
 type results interface {
-	// keep follows a call whose values count.
+	// keep commits the values of the latest call.
 	keep() error
-	// drop discards the values of a failed call. It reports false if some have already gone out.
+	// drop discards the values of a failed call. It returns false if some of them were already written.
 	drop() bool
 	// finish writes the remaining values.
 	finish() error
 }
 
-// callRoom is how many times the usual limits one call may fill before its values go out.
+// callRoom is the factor by which one call may exceed the usual buffer limits before its values are written.
 const callRoom = 64
 
-// room returns the multiple of the usual limits at which values go out during a call.
+// room returns the multiple of the usual buffer limits at which values are written while a call is running.
 func (e *env) room() int {
 	if e.each {
 		return callRoom
@@ -48,7 +47,7 @@ func (e *env) room() int {
 	return 1
 }
 
-// sent is the place of a call's first value once that has gone out.
+// sent replaces the position of a call's first value once that value has been written.
 const sent = -1
 
 // emitterOf finds how values of type O are written; columns is nil for lines.
@@ -107,14 +106,15 @@ func (l *lineResults) finish() (err error) {
 	return cmp.Or(err, context.Cause(l.ctx))
 }
 
-// must leaves the user's function when its output can't be written.
+// must panics out of the user's function if err is not nil, which means that the output can't be written.
 func must(err error) {
 	if err != nil {
 		panic(stop{err})
 	}
 }
 
-// rowEmitter writes a row for each value. Without a value it writes an empty batch, for the columns.
+// rowEmitter writes a row for each value. If there are no values, it writes an empty batch, so that later steps
+// learn the columns.
 func rowEmitter[O any](columns []column) emitter[O] {
 	return func(ctx context.Context, e *env) (func(O), results) {
 		b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema(fieldsOf(columns), nil))
@@ -143,7 +143,7 @@ type rowResults struct {
 	full, written bool
 }
 
-// fills reports whether a column has reached a multiple of the limits of a record batch.
+// fills reports whether any column has reached the given multiple of a record batch's limits.
 func (r *rowResults) fills(times int) bool {
 	return r.rows >= emitRows*times || slices.ContainsFunc(r.builder.Fields(), func(b array.Builder) bool {
 		text, ok := b.(interface{ DataLen() int })
@@ -159,7 +159,8 @@ func (r *rowResults) keep() (err error) {
 	return err
 }
 
-// drop writes the rows of the earlier calls, because a builder can't take rows back.
+// drop discards the current call's rows. A builder can't remove rows, so drop writes out only the rows of the
+// earlier calls.
 func (r *rowResults) drop() bool {
 	if r.call != sent && r.call < r.rows {
 		r.rows = r.call

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// frameRows limits the record batches of an exchange, because a consumer reads whole ones.
+// frameRows limits the rows per record batch in an exchange, because a consumer always reads whole record batches.
 const frameRows = 2048
 
 // scatter calls the function for each record, and writes the combined values for a range exchange. The key is

@@ -34,7 +34,7 @@ func TestErrorsSayWhere(t *testing.T) {
 	}
 }
 
-// Who sees all records of a batch may have stumbled over any of them.
+// A function that sees all records of a batch may have failed on any of them.
 func TestFunctionsOfBatchesBlameNoRecord(t *testing.T) {
 	f := Batch("picky", func(_ context.Context, batch *Input[string], emit func(string)) error {
 		for range batch.All() {

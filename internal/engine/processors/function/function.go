@@ -1,8 +1,6 @@
-// Package function runs functions of the worker's own binary over batches: what
-// a record, a key, a value and an output may be is decided here, as is what a
-// panic, an error and a function that does not return become. How keyed values
-// are gathered, sorted and merged is decided in package sorted; when, in
-// the plan.
+// Package function runs Go functions that are compiled into the worker's binary. It decides which types can be a
+// record, a key, a value and an output, and how to handle a panic, an error, and a function that doesn't return.
+// Package sorted decides how keyed values are gathered, sorted and merged, and the plan decides when.
 package function
 
 import (
@@ -14,25 +12,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Key is what values can be emitted under.
+// Key is the constraint for the types of keys under which values are emitted.
 type Key = sorted.Key
 
-// Info is what a planner needs to know of a function.
+// Info describes a function to the planner.
 type Info struct {
 	// Keyed says that the function combines values by key. Otherwise it only has the phase MAP.
 	Keyed bool
 	// Batches says that the function gets each batch as a whole.
 	Batches bool
-	// Columns of the result (of REDUCE, where there is one): the output is
-	// ARROW. Nil when the output is lines of text: the output is BYTES.
+	// Columns are the columns of the result, which for a keyed function is the output of REDUCE. If they are set,
+	// the output is ARROW. If they are nil, the output is BYTES: lines of text.
 	Columns []*workpb.Column
-	// Record is the fields of the struct that a record is, as columns; nil where a
-	// record is text.
+	// Record lists the fields of the record struct, as columns. It is nil if records are text.
 	Record []*workpb.Column
 }
 
-// Wants is the type in which the function wants a column of text: its own, but for
-// fields that take text as it is written, such as codes with zeros in front.
+// Wants returns the type in which the function wants a column of a text file. That is the column's own type,
+// unless the record's field is a string. A string field gets the text as written, so a code keeps its leading
+// zeros.
 func (i Info) Wants(c *workpb.Column) string {
 	for _, field := range i.Record {
 		if sqlname.Equal(field.GetName(), c.GetName()) && field.GetType() == "VARCHAR" {
@@ -42,18 +40,18 @@ func (i Info) Wants(c *workpb.Column) string {
 	return c.GetType()
 }
 
-// Function is a named function. Package worker makes them.
+// Function is a named function. Package worker creates these values.
 type Function struct {
 	name   string
 	info   Info
-	fault  error // what is wrong with its types
+	fault  error // why the function's types are invalid, or nil
 	phases map[workpb.FunctionPhase]phase
 }
 
 // phase runs one phase of a function for one attempt.
 type phase func(ctx context.Context, e *env) error
 
-// Name is the function's name.
+// Name returns the function's name.
 func (f Function) Name() string { return f.name }
 
 // Map makes a function that is called for each record.

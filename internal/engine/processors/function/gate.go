@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// gate stands between a function and its attempt. Once it is closed, an abandoned function can
-// change nothing.
+// gate guards a function's access to its attempt. Once the gate is closed, an abandoned function can't change
+// anything.
 type gate struct {
 	out    processor.Output
 	mu     sync.Mutex
@@ -44,7 +44,7 @@ func (g *gate) WriteRecords(batch arrow.RecordBatch) error {
 	return g.through(func() error { return g.out.WriteRecords(batch) })
 }
 
-// These methods hide the attempt's functions, and call them through the gate.
+// The following methods shadow the attempt's functions, and call them through the gate.
 
 // Read counts input.
 func (e *env) Read(records, bytes int64) {

@@ -44,12 +44,12 @@ func (s *sink) Write(p []byte) (int, error) {
 }
 
 func (s *sink) WriteRecords(batch arrow.RecordBatch) error {
-	// What is written may share memory that its writer uses again.
+	// Copy the batch, because it may share memory that the writer reuses.
 	s.batches = append(s.batches, copied(batch))
 	return s.fail
 }
 
-// rows shows records, a line each.
+// rows formats the records, one line each.
 func (s *sink) rows() []string {
 	var rows []string
 	for _, b := range s.batches {
@@ -81,7 +81,7 @@ func (s *sink) part() processor.Part {
 	}}
 }
 
-// attempt notes what a function says of itself.
+// attempt records what a function reports.
 type attempt struct {
 	processor.Attempt
 	mu             sync.Mutex
@@ -172,7 +172,7 @@ func run(t testing.TB, f Function, p workpb.FunctionPhase, in processor.Input) (
 	return out, a, err
 }
 
-// reduced runs all phases of a function with keys over inputs of a batch each.
+// reduced runs all phases of a keyed function. Each input is one batch.
 func reduced(t testing.TB, f Function, batches ...processor.Input) []string {
 	t.Helper()
 	combine := processor.Input{Format: pb.Format_FORMAT_ARROW}
@@ -182,7 +182,7 @@ func reduced(t testing.TB, f Function, batches ...processor.Input) []string {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if i < 2 { // the first two are merged first
+		if i < 2 { // merge the first two outputs before the rest
 			combine.Parts = append(combine.Parts, out.part())
 			continue
 		}

@@ -6,10 +6,10 @@ import (
 	"iter"
 )
 
-// errEnough ends the reading of a batch whose function wants no more of it.
+// errEnough stops the reading of a batch when the function wants no more records.
 var errEnough = errors.New("enough")
 
-// Input is a batch as a function made by Batch sees it.
+// Input is the batch that is passed to a function created by Batch.
 type Input[R any] struct {
 	ctx  context.Context
 	env  *env
@@ -17,8 +17,8 @@ type Input[R any] struct {
 	err  error // why All ended early
 }
 
-// All are the batch's records, in the order of the source. They can be read once.
-// If reading fails, they end early and the batch fails, whatever the function returns.
+// All returns the batch's records in source order. They can be read only once. If reading fails, the sequence ends
+// early and the batch fails, whatever the function returns.
 func (b *Input[R]) All() iter.Seq[R] {
 	return func(yield func(R) bool) {
 		err := b.read(b.ctx, b.env, func(record R) error {
@@ -33,14 +33,14 @@ func (b *Input[R]) All() iter.Seq[R] {
 	}
 }
 
-// File is the file of the record that All gave last; empty if it has none.
+// File returns the file of the record that All yielded last, or "" if the record has no file.
 func (b *Input[R]) File() string {
 	file, _ := b.env.place()
 	return file
 }
 
-// Offset is where that record starts in its file, in bytes (rows in Parquet and Arrow); -1 if
-// that is unknown.
+// Offset returns where the record that All yielded last starts in its file, or -1 if that is unknown. The unit is
+// bytes, or rows for Parquet and Arrow.
 func (b *Input[R]) Offset() int64 {
 	_, offset := b.env.place()
 	return offset
@@ -55,15 +55,14 @@ func (b *Input[R]) Stage() string { return b.env.Stage }
 // Number is the batch's number in its job.
 func (b *Input[R]) Number() uint64 { return b.env.Batch }
 
-// Attempt is which attempt at the batch this is, from 1.
+// Attempt returns the number of this attempt at the batch, starting at 1.
 func (b *Input[R]) Attempt() int { return int(b.env.Attempt.Number) }
 
-// Positions are the first position in the source that the batch covers, and
-// the one after its last.
+// Positions returns the range [from, to) of source positions that the batch covers.
 func (b *Input[R]) Positions() (from, to int64) { return b.env.Position, b.env.EndPosition }
 
-// TempDir makes, when it is first called, a folder of this attempt's own. It is
-// removed afterwards.
+// TempDir returns a private folder for this attempt. The folder is created on the first call, and removed after
+// the attempt.
 func (b *Input[R]) TempDir() (string, error) { return b.env.TempDir() }
 
 // Count adds to a counter of the job.

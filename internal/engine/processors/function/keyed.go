@@ -23,8 +23,8 @@ type keyed[R any, K Key, V any] struct {
 	combine func(a, b V) V
 
 	codec sorted.Codec[V]
-	form  *sorted.Form[V] // of the result
-	idle  sync.Pool       // gathers, with the memory that they have
+	form  *sorted.Form[V] // the form of the result
+	idle  sync.Pool       // Gathers that are kept to reuse their memory
 }
 
 // prepare finds how keys and values become columns, and returns the result's
@@ -77,8 +77,8 @@ func (k *keyed[R, K, V]) mapTo(ctx context.Context, e *env, write func(arrow.Rec
 	return r.finish()
 }
 
-// keyedResults gathers values under keys. A value that is combined with others can't be taken back, so the
-// values of a careful call wait for its end.
+// keyedResults gathers values under keys. A value can't be taken back once it is combined with others, so the
+// values of a careful call are held until the call ends.
 type keyedResults[K Key, V any] struct {
 	ctx    context.Context
 	write  func(arrow.RecordBatch) error
@@ -89,11 +89,12 @@ type keyedResults[K Key, V any] struct {
 	values []V
 }
 
-// heldValues is how many values of one call wait.
+// heldValues limits how many values of one call are held.
 const heldValues = 1 << 16
 
 func (r *keyedResults[K, V]) hold(key K, value V) {
-	if reflect.TypeFor[K]().Kind() == reflect.String { // it may be a view of a buffer that the function reuses
+	// Copy a string key, because it may point into a buffer that the function reuses.
+	if reflect.TypeFor[K]().Kind() == reflect.String {
 		text := (*string)(unsafe.Pointer(&key))
 		*text = strings.Clone(*text)
 	}
@@ -166,7 +167,7 @@ func (k *keyed[R, K, V]) merge(reduce bool) phase {
 	}
 }
 
-// counted counts what is read of records.
+// counted wraps records so that they are counted as they are read.
 func (e *env) counted(records processor.Records, size int64) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for batch, err := range records {

@@ -114,7 +114,7 @@ func TestStructValues(t *testing.T) {
 	}
 }
 
-// span has an encoding of its own, and keeps it to itself.
+// span has its own encoding, and only unexported fields.
 type span struct{ from, to uint32 }
 
 func (s span) MarshalBinary() ([]byte, error) {

@@ -16,7 +16,7 @@ const (
 	signBit     = 1 << 63
 )
 
-// keyColumn returns the type of the result's key, and the function that makes that column of sorted keys.
+// keyColumn returns the type of the result's key column, and a function that builds that column from sorted keys.
 func keyColumn[K Key]() (arrow.DataType, func(count int, offsets []int32, data []byte) arrow.Array) {
 	t, flip := arrow.PrimitiveTypes.Uint64, uint64(0)
 	switch zero := reflect.ValueOf(*new(K)); {

@@ -21,15 +21,15 @@ import (
 // kind converts values of one Go type to a column, and back.
 type kind struct {
 	arrow arrow.DataType
-	// append adds the value at p to a builder of the type arrow.
+	// append adds the value at p to a builder, whose type must be the kind's arrow field.
 	append func(to array.Builder, p unsafe.Pointer) error
-	// setter reads a column of any type whose values fit.
+	// setter returns a setter for a column. The column may have any type whose values fit.
 	setter func(from arrow.Array) setter
 	// nullable says that NULL becomes the zero value.
 	nullable bool
 }
 
-// setter stores a row of a column at p, which holds a zero value.
+// setter stores the value in a column's row at p, which must point to a zero value.
 type setter func(row int, p unsafe.Pointer) error
 
 var errNull = errors.New("is null; make the field a pointer to allow that")
@@ -134,7 +134,8 @@ func textKind(t reflect.Type) kind {
 	return encodedKind(t, arrow.BinaryTypes.String, encoding.TextMarshaler.MarshalText, encoding.TextUnmarshaler.UnmarshalText)
 }
 
-// encodedKind is for a type that is stored as text or bytes. Its functions get a pointer to the value.
+// encodedKind returns the kind for a type that is stored as text or bytes. The encode and decode functions get a
+// pointer to the value.
 func encodedKind[E, D any](t reflect.Type, stored arrow.DataType, encode func(E) ([]byte, error), decode func(D, []byte) error) kind {
 	return kind{arrow: stored,
 		append: func(to array.Builder, p unsafe.Pointer) error {
@@ -190,7 +191,7 @@ func parsed[T any](parse func(text string) (T, error)) func(arrow.Array) setter 
 	}
 }
 
-// misfit replaces a parser's error.
+// misfit replaces a parser's error with one that names the text and the wanted type.
 func misfit(err error, text, wanted string) error {
 	if err == nil {
 		return nil

@@ -25,7 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// copied is a record batch with memory of its own.
+// copied returns a deep copy of a record batch.
 func copied(batch arrow.RecordBatch) arrow.RecordBatch {
 	var b strings.Builder
 	w := ipc.NewWriter(&b, ipc.WithSchema(batch.Schema()))
@@ -57,7 +57,7 @@ func TestLines(t *testing.T) {
 	}
 }
 
-// Records of every length, the chunk's and beyond, come out as they are.
+// Records of any length come out unchanged, even if they are as long as a chunk or longer.
 func TestLinesOfAnyLength(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	var text strings.Builder
@@ -90,8 +90,8 @@ func TestCSVRecordsAsText(t *testing.T) {
 	}
 }
 
-// A quote without an end spoils only its own line. A search that began anew with each read
-// would take hours here.
+// An unclosed quote spoils only its own line. If the search for its end restarted with each read, this test would
+// take hours.
 func TestAQuoteThatIsNeverClosed(t *testing.T) {
 	text := "1,\"a\nb\"\n2,\"open" + strings.Repeat("\nx,\"\"", 1<<18)
 	in := inFile(t, "a.csv", "")
@@ -150,7 +150,7 @@ func shown() Function {
 	})
 }
 
-// table is CSV as a query makes records of it, in columns of text.
+// table converts CSV to records with text columns, as a query would.
 func table(t *testing.T, text string) processor.Input {
 	t.Helper()
 	rows, err := csv.NewReader(strings.NewReader(text)).ReadAll()
@@ -210,7 +210,7 @@ func TestBadJSON(t *testing.T) {
 	}
 }
 
-// orders are Arrow records of types that are not quite the struct's.
+// orders returns Arrow records whose types differ slightly from the struct's.
 func orders() processor.Input {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "id", Type: arrow.PrimitiveTypes.Int64, Nullable: true},

@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// moment is a time.Time that JSON may have in any form that columns of text may.
+// moment is a time.Time that is decoded from JSON in any of the formats that text columns accept.
 type moment time.Time
 
-// UnmarshalJSON reads a time; null leaves it as it is.
+// UnmarshalJSON parses a time. JSON null leaves the value unchanged.
 func (m *moment) UnmarshalJSON(data []byte) error {
 	var text *string
 	if err := json.Unmarshal(data, &text); err != nil || text == nil {
@@ -22,8 +22,8 @@ func (m *moment) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// timed is a type with moments in place of times, and otherwise the same memory.
-// A type stays as it is if it decodes itself or can't be rebuilt.
+// timed returns a type with the same memory layout as t, but with moment in place of time.Time. It returns t
+// unchanged if t decodes itself or can't be rebuilt.
 func timed(t reflect.Type) reflect.Type {
 	switch {
 	case t == timeType:
@@ -42,7 +42,8 @@ func timed(t reflect.Type) reflect.Type {
 	return t
 }
 
-// timedElement is what a type holds, timed; a type that holds itself is not followed.
+// timedElement applies timed to the element type of t. It doesn't descend into structs other than time.Time, so a
+// recursive struct causes no endless loop.
 func timedElement(t reflect.Type) reflect.Type {
 	if e := t.Elem(); e.Kind() != reflect.Struct || e == timeType {
 		return timed(e)
@@ -50,7 +51,8 @@ func timedElement(t reflect.Type) reflect.Type {
 	return t.Elem()
 }
 
-// changed is the second type where it differs from the first by more than its name.
+// changed returns `to` if its element type differs from that of `from`. Otherwise it returns `from`, which
+// preserves the type's name.
 func changed(from, to reflect.Type) reflect.Type {
 	if from.Elem() == to.Elem() {
 		return from
@@ -66,7 +68,7 @@ func timedStruct(t reflect.Type) reflect.Type {
 			continue
 		}
 		if f.Anonymous || !f.IsExported() {
-			return t // reflect makes no such fields
+			return t // package reflect can't create such fields
 		}
 		was := f.Type
 		f.Type = timed(f.Type)

@@ -20,7 +20,8 @@ import (
 )
 
 const (
-	// chunkBytes is how much text is read at once. A record that is kept keeps that much alive.
+	// chunkBytes is how much text is read at once. If the function retains a record, the record's whole chunk
+	// stays in memory.
 	chunkBytes = 256 << 10
 	minChunk   = 4 << 10
 	// firstChunk is the size of the first reads. Clearing a larger buffer takes longer than a small batch.
@@ -47,7 +48,8 @@ func recordsOf[R any]() (reader[R], []*workpb.Column, error) {
 	switch t := reflect.TypeFor[R](); {
 	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
 		return func(ctx context.Context, e *env, each func(R) error) error {
-			// A string has the layout of the start of a slice.
+			// The cast also works for strings, because a string header has the same layout as the start of a slice
+			// header.
 			return e.readText(ctx, t.Kind() == reflect.String, func(line []byte) error { return each(*(*R)(unsafe.Pointer(&line))) })
 		}, nil, nil
 	case t.Kind() == reflect.Struct:
@@ -57,13 +59,14 @@ func recordsOf[R any]() (reader[R], []*workpb.Column, error) {
 	}
 }
 
-// progress counts the records that a function has got.
+// progress counts the records that a function has received.
 type progress struct {
 	env            *env
 	ctx            context.Context
 	records, bytes int64 // not yet reported
 	timer          *time.Timer
-	due            atomic.Bool // a pulse has passed; a channel would cost more than a small record does
+	// due is set when a pulse has passed. A channel would cost more than processing a small record.
+	due atomic.Bool
 }
 
 func newProgress(ctx context.Context, e *env) *progress {
@@ -104,7 +107,8 @@ func (p *progress) report() error {
 	return context.Cause(p.ctx)
 }
 
-// readRows reads an input as record batches. For each, bind returns the function for its rows.
+// readRows reads an input as record batches. It calls bind for each batch, to get the function that handles the
+// batch's rows.
 func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(row int) error, error)) error {
 	p := newProgress(ctx, e)
 	defer p.timer.Stop()
@@ -130,8 +134,8 @@ func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(r
 	return nil
 }
 
-// readText calls each with the text of every record, without its line end. Rows become JSON.
-// With kept, the text stays valid after the call.
+// readText calls `each` with the text of every record, without its line ending. Rows are converted to JSON. If
+// kept is set, the text stays valid after the call.
 func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) error) error {
 	if len(e.in.Parts) > 0 && e.in.Parts[0].Open == nil {
 		return e.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
@@ -161,10 +165,10 @@ func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) er
 type lines struct {
 	*progress
 	dialect *text.Dialect
-	kept    bool // records may be kept, so no memory is used twice
+	kept    bool // the function may retain records, so buffers are never reused
 	each    func(record []byte) error
 	free    []byte // memory for the next block
-	size    int    // of the next buffer, in bytes
+	size    int    // the size of the next buffer, in bytes
 }
 
 func (l *lines) buffer() []byte {
@@ -194,7 +198,7 @@ func (l *lines) readPart(part processor.Part) error {
 	return nil
 }
 
-// readBlock gives the function each record, except comments and records with an open quote.
+// readBlock passes each record to the function, except for comments and records with an unclosed quote.
 func (l *lines) readBlock(block text.Block) (err error) {
 	for e := l.env; len(block.Text) > 0; {
 		before := len(block.Text)

@@ -15,9 +15,8 @@ type Registry struct {
 	functions map[string]Function
 }
 
-// NewRegistry checks functions and makes a registry of them. The error tells all
-// that is wrong with them: a name that is empty, too long or given twice, a type
-// that can't be a record, a key, a value or an output.
+// NewRegistry validates functions and returns a registry of them. The error lists every problem: a name that is
+// empty, too long or duplicated, and a type that can't be a record, a key, a value or an output.
 func NewRegistry(functions ...Function) (*Registry, error) {
 	r := &Registry{functions: map[string]Function{}}
 	var faults []error

@@ -51,8 +51,8 @@ func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 	})
 }
 
-// growStack gives a new goroutine the stack that reading needs. Growing it later copies every frame, which
-// took 8 % of the time of a batch of one record.
+// growStack grows a new goroutine's stack to the size that reading needs. Growing it later would copy every frame,
+// which took 8 % of the time for a batch of one record.
 //
 //go:noinline
 func growStack(i int) byte {
@@ -60,24 +60,24 @@ func growStack(i int) byte {
 	return room[i]
 }
 
-// env is one attempt at a batch, as the phases see it.
+// env is the state of one attempt at a batch, which is passed to the phases.
 type env struct {
 	*processor.Attempt
 	name string
 	in   processor.Input
 	out  gate
-	// logged says that the step has logged a failed call. Later ones would flood the log.
+	// logged means that the step has already logged a failed call. Logging later failures would flood the log.
 	logged *atomic.Bool
-	// each says that the function is working on the current record, which a failure then names.
+	// each means that the function is working on the current record, so a failure names that record.
 	each bool
 	// careful says that the current call may be costly: see carefulCalls.
 	careful bool
 	// isLast says that the records after the current one are released.
 	isLast bool
-	// index is the number of finished records, and sincePulse that of the calls since the last pulse.
+	// index is the number of finished records, and sincePulse is the number of calls since the last pulse.
 	index, sincePulse int64
 
-	// The current record is a row of rows or, if there are none, a line at an offset in a file.
+	// The current record is a row in the field rows. If rows is empty, it is a line at an offset in a file.
 	rows   format.Rows
 	row    int
 	line   []byte
@@ -112,7 +112,7 @@ func (e *env) fault(how string, v any, stack []byte) *processor.Failure {
 	return f
 }
 
-// stop is the panic that leaves the user's function when its output fails.
+// stop is the panic value that unwinds the user's function when writing its output fails.
 type stop struct{ err error }
 
 // protect calls f, and turns a panic or an error of the user's function into a failure.
@@ -143,7 +143,7 @@ type failed struct{ error }
 // Unwrap returns the error itself.
 func (f *failed) Unwrap() error { return f.error }
 
-// called marks an error as one of the user's function.
+// called marks an error as coming from the user's function.
 func called(err error) error {
 	if err == nil {
 		return nil

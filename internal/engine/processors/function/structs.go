@@ -49,7 +49,8 @@ func readJSON[R any](ctx context.Context, e *env, each func(R) error) error {
 	})
 }
 
-// bindStruct finds the column for each field. It returns a function that calls each with a row.
+// bindStruct finds the column for each struct field. It returns a function that decodes a row and passes it to
+// `each`.
 func bindStruct[R any](e *env, columns []column, batch arrow.RecordBatch, each func(R) error) (func(row int) error, error) {
 	var found []column
 	var setters []setter

@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Table returns the records of a table beside a batch's input.
+// Table returns the records of the named side table of a batch.
 func Table[T, R any](batch *Input[R], name string) (records []T, _ error) {
 	tables := batch.env.Tables
 	at := slices.IndexFunc(tables, func(t processor.Table) bool { return t.Name == name })
@@ -20,7 +20,7 @@ func Table[T, R any](batch *Input[R], name string) (records []T, _ error) {
 	}
 	e := &env{name: batch.env.name, Attempt: tables[at].Attempt(), in: tables[at].Input}
 	err = read(batch.ctx, e, func(record T) error {
-		if text, ok := any(record).([]byte); ok { // the reader uses that memory again
+		if text, ok := any(record).([]byte); ok { // copy the text, because the reader reuses its memory
 			record = any(bytes.Clone(text)).(T)
 		}
 		records = append(records, record)

@@ -5,11 +5,11 @@ import (
 	"unsafe"
 )
 
-// pointerBytes is about what an allocation costs beside its content.
+// pointerBytes is the approximate overhead of one allocation.
 const pointerBytes = 16
 
-// weigherOf makes the function that tells about how many bytes a value holds
-// outside of itself; nil when values of the type never do.
+// weigherOf returns a function that estimates how many bytes a value references outside itself. It returns nil if
+// values of the type never reference other memory.
 func weigherOf[V any](t reflect.Type) func(V) int {
 	weigh := weigherFor(t)
 	if weigh == nil {
@@ -21,7 +21,8 @@ func weigherOf[V any](t reflect.Type) func(V) int {
 	return func(v V) int { return weigh(reflect.ValueOf(&v).Elem()) }
 }
 
-// weigherFor looks one level deep: what lies behind that is guessed.
+// weigherFor returns a function that measures the memory that a value references directly. Deeper levels are
+// guessed.
 func weigherFor(t reflect.Type) func(reflect.Value) int {
 	switch t.Kind() {
 	case reflect.String:
@@ -49,7 +50,7 @@ func weigherFor(t reflect.Type) func(reflect.Value) int {
 	return nil
 }
 
-// guess is about what a value of the type takes, with what it may hold.
+// guess estimates the size of a value of type t, including the memory that it may reference.
 func guess(t reflect.Type) int {
 	if k := t.Kind(); k == reflect.Bool || numbers[k].append != nil {
 		return int(t.Size())

@@ -11,7 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// dtype is a numpy type of numbers or times, as an index in dtypes. Python's own values have 0.
+// dtype is a numpy type for numbers or times, represented as an index into dtypes. It is 0 for native Python
+// values.
 type dtype uint8
 
 type dtypeInfo struct {
@@ -34,7 +35,7 @@ var dtypes = []dtypeInfo{
 
 const dtypeFloat16, dtypeFloat32 dtype = 1, 2
 
-// dtypeFor returns the dtype whose bytes are those of an Arrow type; 0 if there is none.
+// dtypeFor returns the dtype that has the same byte layout as an Arrow type, or 0 if there is none.
 func dtypeFor(t arrow.DataType) dtype {
 	if stamp, ok := t.(*arrow.TimestampType); ok {
 		t = &arrow.TimestampType{Unit: stamp.Unit}
@@ -45,7 +46,7 @@ func dtypeFor(t arrow.DataType) dtype {
 	return dtype(1 + slices.IndexFunc(dtypes[1:], func(d dtypeInfo) bool { return arrow.TypeEqual(d.arrow, t) }))
 }
 
-// width returns the bytes of one number.
+// width returns the size of one number in bytes.
 func (t dtype) width() int { return int(dtypes[t].code[1] - '0') }
 
 // ndarray is the content of a numpy array.
@@ -58,11 +59,12 @@ type ndarray struct {
 const (
 	// maxDimensions is numpy's limit.
 	maxDimensions = 64
-	// maxEmptyRows limits the rows that take no bytes in a frame, as those of an array of the shape (n, 0) do.
+	// maxEmptyRows limits the number of rows that take no bytes in a frame, such as the rows of an array of shape
+	// (n, 0).
 	maxEmptyRows = 4 << 20
 )
 
-// arrayOf makes an array of the code of its dtype, its shape, its bytes, its mask and its zone.
+// arrayOf builds an array from five parts: its dtype code, shape, bytes, mask and time zone.
 func (d *decoder) arrayOf(parts []value) (_ value, ok bool) {
 	if len(parts) != 5 {
 		return value{}, false
@@ -93,7 +95,7 @@ func (d *decoder) arrayOf(parts []value) (_ value, ok bool) {
 	return v, true
 }
 
-// length returns the first size of an array.
+// length returns the size of an array's first dimension.
 func (v *value) length() int { return v.array.sizes[0] }
 
 // element returns a row of an array, or a number if the array has one dimension.
@@ -106,7 +108,7 @@ func (v *value) element(i int) value {
 	return value{kind: kindArray, dtype: v.dtype, array: &ndarray{a.sizes[1:], row(a.data), row(a.mask)}}
 }
 
-// asRows returns the rows of an array with the same numbers and other sizes.
+// asRows returns the array reshaped to the given sizes, as a value of kindRows.
 func (v *value) asRows(sizes ...int) *value {
 	return &value{kind: kindRows, dtype: v.dtype, items: v.items, array: &ndarray{sizes, v.array.data, v.array.mask}}
 }
@@ -119,7 +121,7 @@ func (v *value) numberKind() kind {
 	return kindAware
 }
 
-// number returns a number of an array, counted through all dimensions.
+// number returns element i of the flattened array.
 func (v *value) number(i int) value {
 	if len(v.array.mask) > 0 && v.array.mask[i] != 0 {
 		return value{}

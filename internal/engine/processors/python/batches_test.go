@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// needs skips a test where Python lacks a module.
+// needs skips the test if Python lacks the named module.
 func needs(t *testing.T, name string) {
 	t.Helper()
 	if err := exec.Command("python3", "-c", "import importlib.util as u; u.find_spec('"+name+"') or exit(1)").Run(); err != nil {

@@ -16,23 +16,24 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// block is consecutive records of the input, and the state of their calls.
+// block holds consecutive input records, and the state of their calls.
 type block struct {
 	records
 	unfit     []unfit // in the order of the input
-	partBytes int64   // of the input, to count after the block
+	partBytes int64   // input bytes to count as read after the block
 	next      int     // the first record that is not finished
-	repeats   int     // unfinished records before this one get more than one call
+	repeats   int     // unfinished records before this index are called more than once
 }
 
-// brief describes a record whose call is slow. It leaves out arrays, whose text may cost more than the call.
+// brief describes a record whose call is slow. It omits arrays, because formatting them may take longer than the
+// call.
 func (b *block) brief(i int) *processor.BadRecord {
 	isArray := func(f arrow.Field) bool { return elementOf(f.Type) != nil && becomesArray(f) }
 	hasArrays := func(f arrow.Field) bool { return format.AnyField(f, isArray) }
 	if b.fields() == nil || !slices.ContainsFunc(b.fields().Fields(), hasArrays) {
 		return b.bad(i, "")
 	}
-	names := []string{""} // no names would mean all
+	names := []string{""} // an empty list would select all columns
 	for _, f := range slices.DeleteFunc(b.fields().Fields(), hasArrays) {
 		names = append(names, f.Name)
 	}
@@ -43,7 +44,8 @@ func (b *block) brief(i int) *processor.BadRecord {
 	return format.NewBadRecord(file, offset, format.RowText(rest, 0), "")
 }
 
-// masked names the columns of a call with a batch in which numpy has 0 for NULL, below a mask.
+// masked names the columns of a batch call that reach the function as masked numpy arrays. These are integer and
+// boolean columns with NULLs, which hold 0 under the mask.
 func (b *block) masked(end int) (names []string) {
 	s, ok := b.records.(*spans)
 	if !ok || s.function.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY {
@@ -64,11 +66,11 @@ func (b *block) masked(end int) (names []string) {
 // unfit is a bad record that can't be sent to the function.
 type unfit struct {
 	*processor.BadRecord
-	before int // the index of the good record after it
+	before int // the index of the next good record
 }
 
-// records can be sent in any range [from, end), any number of times. So a retry gets the
-// original record, even if the failed call has changed its argument.
+// records is a list of records, any range [from, end) of which can be sent any number of times. A retry therefore
+// gets the original record, even if the failed call modified its argument.
 type records interface {
 	len() int
 	// write writes the request for a range.
@@ -77,9 +79,10 @@ type records interface {
 	bytes(from, end int) int64
 	place(i int) (file string, offset int64)
 	bad(i int, reason string) *processor.BadRecord
-	// argument returns a record as pb.PythonCall has it.
+	// argument returns a record in the form that pb.PythonCall stores.
 	argument(ctx context.Context, i int) []byte
-	// unread returns the files of a range whose content the call may ask for: all of them, or none.
+	// unread returns the files in a range whose content the call may ask for. It returns either all of the range's
+	// files or none.
 	unread(from, end int) []*processor.Unread
 	// fields returns the schema; nil for lines.
 	fields() *arrow.Schema
@@ -88,11 +91,12 @@ type records interface {
 	release()
 }
 
-// pickled is the records for a function of records: lines, or consecutive rows.
+// pickled holds the pickled records for a function that takes one record at a time. They are lines, or consecutive
+// rows.
 type pickled struct {
 	data     pickle      // the start of a list, and then the records
-	starts   []int       // of each record in data, and the end of the last
-	rows     format.Rows // lines have only File
+	starts   []int       // the offset of each record in data, plus the end of the last
+	rows     format.Rows // for lines, only File is set
 	firstRow int
 	lines    []line
 }
@@ -155,7 +159,7 @@ func (p *pickled) place(i int) (string, int64) {
 	return p.rows.Place(p.firstRow + i)
 }
 
-// lineText returns a line's text, with which its pickle ends.
+// lineText returns a line's text, which is at the end of the line's pickle.
 func (p *pickled) lineText(i int) []byte {
 	return p.data[p.starts[i+1]-int(p.lines[i].length) : p.starts[i+1]]
 }
@@ -195,7 +199,7 @@ func (p *pickled) release() {
 	}
 }
 
-// spans is the records for one call of a function of batches.
+// spans holds the records for one call of a function that takes batches.
 type spans struct {
 	function *function
 	attempt  *processor.Attempt

@@ -13,22 +13,23 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// fit says which values a field takes. Each level takes those of the one before.
+// fit says which values a field accepts. Each level also accepts the values of the previous level.
 type fit uint8
 
 const (
-	// fitSame takes the values that a function of records would get back from the field.
+	// fitSame accepts only values that a per-record function would get back unchanged from the field.
 	fitSame fit = iota
-	// fitBatch takes the forms that they have in batches, such as an array for a list, or UTC without a zone.
+	// fitBatch also accepts the forms that these values have in batches, such as an array for a list, or a UTC
+	// time without a zone.
 	fitBatch
-	// fitEqual takes equal values of other types, such as 1 for 1.0. It rounds floats to a FLOAT.
+	// fitEqual also accepts equal values of other types, such as 1 for 1.0. It rounds floats to a FLOAT.
 	fitEqual
 )
 
-// maxPadding is how many numbers the NULLs among arrays of a fixed size may take up in a record batch.
+// maxPadding limits how many numbers a record batch may use as padding for NULLs in columns of fixed-size arrays.
 const maxPadding = 4 << 20
 
-// paddingOf returns how many numbers a NULL of a type takes up.
+// paddingOf returns how many numbers a NULL of the given type takes up.
 func paddingOf(t arrow.DataType) (n int) {
 	switch t := t.(type) {
 	case *arrow.FixedSizeListType:
@@ -82,7 +83,7 @@ func (v *validity) data(t arrow.DataType, children []arrow.ArrayData, contents .
 	return array.NewData(t, v.rows, buffers, children, v.nulls, 0)
 }
 
-// withOffsets is data for a type of texts or lists.
+// withOffsets is like data, for text and list types.
 func (v *validity) withOffsets(t arrow.DataType, ends []int64, children []arrow.ArrayData, contents ...[]byte) arrow.ArrayData {
 	offsets := arrow.GetBytes(ends)
 	if !arrow.IsLargeBinaryLike(t.ID()) && t.ID() != arrow.LARGE_LIST {
@@ -98,15 +99,15 @@ func (v *validity) withOffsets(t arrow.DataType, ends []int64, children []arrow.
 	return v.data(t, children, append([][]byte{offsets}, contents...)...)
 }
 
-// isNull reports whether a value is NULL in a field of other values than floats.
+// isNull reports whether a value counts as NULL in a field whose type is not a float.
 func (how fit) isNull(v *value) bool {
 	return v.kind == kindNone || how == fitEqual && (v.kind == kindAbsent || v.isNaN())
 }
 
-// padding returns a None that stands for n of them.
+// padding returns a single None value that stands for n consecutive Nones.
 func padding(n int) *value { return &value{n: int64(n) - 1} }
 
-// rows returns for how many rows a value stands.
+// rows returns the number of rows that a value stands for.
 func (v *value) rows() int {
 	switch v.kind {
 	case kindNone:
@@ -140,7 +141,7 @@ func eachRow(values []*value) (all []*value) {
 // build makes an array of values. It returns nil if one of them doesn't fit the field.
 func (how fit) build(values []*value, f arrow.Field) arrow.ArrayData {
 	if how != fitEqual && slices.ContainsFunc(values, func(v *value) bool { return v.standIn > standsForArray }) {
-		return nil // they need a note
+		return nil // stand-ins for other values must be reported with a note
 	}
 	switch t := f.Type.(type) {
 	case arrow.ExtensionType:
@@ -169,7 +170,8 @@ func (how fit) build(values []*value, f arrow.Field) arrow.ArrayData {
 	return nil
 }
 
-// child is build for a field inside another. It may have that many NULLs in any case, below the other's NULLs.
+// child is like build, for a nested field. Even if the field is not nullable, it may have up to `hidden` NULLs,
+// which lie below NULLs of the parent.
 func (how fit) child(values []*value, f arrow.Field, hidden int) arrow.ArrayData {
 	if d := how.build(values, f); d != nil && (f.Nullable || d.NullN() <= hidden) {
 		return d
@@ -208,7 +210,8 @@ func (how fit) structs(values []*value, f arrow.Field, t *arrow.StructType) arro
 	return valid.data(t, children)
 }
 
-// byField returns the values of dicts or tuples for each field. It returns false if they have other fields.
+// byField splits dicts or tuples into one list of values per named field. It returns false if they have any other
+// fields.
 func (how fit) byField(values []*value, names []string) (columns [][]*value, ok bool) {
 	for range names {
 		columns = append(columns, slices.Repeat([]*value{noneValue}, len(values)))
@@ -238,7 +241,7 @@ func (how fit) byField(values []*value, names []string) (columns [][]*value, ok 
 	return columns, true
 }
 
-// byVariant is byField for the mixed struct that infer has made for these values.
+// byVariant is like byField, for the mixed struct that infer created for these values.
 func byVariant(values []*value, names []string) (columns [][]*value, ok bool) {
 	yes := &value{kind: kindBool, n: 1}
 	for _, v := range variantsOf(values) {
@@ -323,7 +326,8 @@ func (how fit) lists(values []*value, f arrow.Field) arrow.ArrayData {
 	return valid.withOffsets(f.Type, ends, children)
 }
 
-// takesAsList reports whether a field of lists takes a value. A function gets the field's values as own.
+// takesAsList reports whether a list field accepts a value. The `own` argument is the kind in which a function
+// receives that field's values.
 func (how fit) takesAsList(v *value, own kind) bool {
 	switch {
 	case v.kind == kindRows:
@@ -337,7 +341,7 @@ func (how fit) takesAsList(v *value, own kind) bool {
 	return v.kind == own || hasNullRow || how == fitBatch && v.kind|own == kindArray|kindList
 }
 
-// kindOf returns the kind in which a function gets the lists or structs of a field.
+// kindOf returns the kind in which a function receives the values of a list or struct field.
 func kindOf(f arrow.Field) kind {
 	for _, k := range []kind{kindTuple, kindSet, kindFrozenset, kindArray} {
 		if formerType(f) == kindNames[k] && (k == kindTuple || f.Type.ID() != arrow.STRUCT) {

@@ -17,10 +17,10 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// Conversion gives the Python package the values that a function would get. It runs on the caller's
-// machine, so its pickles can be trusted, also if the records come from an untrusted worker.
+// Conversion converts records for the Python package into the values that a function would get. It runs on the
+// caller's machine, so its pickles can be trusted even if the records come from an untrusted worker.
 type Conversion struct {
-	// Format is that of --python-batches, or "records" for lists of dicts.
+	// Format is a value of --python-batches, or "records" for lists of dicts.
 	Format string
 	// Size is the number of records in each batch but the last. With 0, there is exactly one batch.
 	Size int
@@ -44,7 +44,8 @@ func (c Conversion) Run(from io.Reader, to io.Writer) error {
 		for at := int64(0); err == nil && at < batch.NumRows(); {
 			n := min(batch.NumRows()-at, size-count)
 			waiting, count, at = append(waiting, batch.NewSlice(at, at+n)), count+n, at+n
-			if count == size || c.Format == "records" { // records don't wait for a slow job
+			// Send records right away, so that they don't wait for a slow job to fill a batch.
+			if count == size || c.Format == "records" {
 				waiting, count, err = nil, 0, w.write(waiting)
 			}
 		}

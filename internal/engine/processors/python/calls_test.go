@@ -19,7 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// prologue starts the modules of these tests. say prints a line in one write, also in threads.
+// prologue is the start of each module in these tests. Its function `say` prints a line in a single write, even
+// from threads.
 const prologue = `
 import os, signal, sys, time
 def say(*words): os.write(2, (" ".join(map(str, words)) + "\n").encode())
@@ -35,7 +36,7 @@ type batch struct {
 	onLog func(text string)
 }
 
-// under prepares a batch. Its retries have no pause, until one succeeds.
+// under prepares a batch with the given rules. Its retries don't pause until one of them has succeeded.
 func (c *call) under(rules processor.CallRules) *batch {
 	b := &batch{call: &call{Step: c.Step, t: c.t, path: c.path, most: c.most}, onLog: func(string) {}}
 	rules.Futile = new(atomic.Int64)
@@ -243,7 +244,7 @@ func TestResultsMoveOnBeforeTheNextCallEnds(t *testing.T) {
 	}
 }
 
-// The calls "meet" return only when 100 of them are in one process.
+// Calls for the record "meet" return only when 100 of them are running in one process.
 func TestBatchesShareAProcess(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	const text = `

@@ -17,18 +17,18 @@ import (
 // appender pickles one row of a column.
 type appender func(p pickle, row int) pickle
 
-// helpers is the name of arguments.py in pickles.
+// helpers is the module name by which pickles refer to arguments.py.
 const helpers = "_millrace_arguments"
 
-// columns converts Arrow's values to Python's, as pickles. It is the only code that does so: for functions
-// of records, for functions of batches, and for the package.
+// columns converts Arrow values to Python values, as pickles. All such conversions use it: for per-record
+// functions, for batch functions, and for the Python package.
 type columns struct {
 	report  func(*pb.Note) // gets a note for each column whose values change; may be nil
-	name    string         // of the column whose appender is being made
+	name    string         // the column whose appender is being built
 	prelude pickle         // memoizes the keys and types that the rows use
-	memos   map[string]int // the numbers of those, by their pickles
-	err     error          // a column has a type that Python lacks
-	fault   string         // the last row has a value that Python can't represent
+	memos   map[string]int // the memo number of each such value, by its pickle
+	err     error          // set if a column has a type that Python lacks
+	fault   string         // set if the last row has a value that Python can't represent
 }
 
 // memoize adds a pickled value to the prelude, and returns its number.
@@ -44,7 +44,7 @@ func (c *columns) memoize(value pickle) int {
 
 func (c *columns) global(module, name string) int { return c.memoize(pickle{}.global(module, name)) }
 
-// noter returns a function that reports a change of the current column, once.
+// noter returns a function that reports, at most once, that the current column's values were changed.
 func (c *columns) noter(change string) func() {
 	name, report := c.name, c.report
 	return func() {
@@ -55,7 +55,7 @@ func (c *columns) noter(change string) func() {
 	}
 }
 
-// eachKey calls f with each field's key in a dict. A repeated name gets a number.
+// eachKey calls f with the dict key for each field. A repeated name gets a number appended.
 func (c *columns) eachKey(fields []arrow.Field, f func(i int, key string)) {
 	outer, first := c.name, make(map[string]int, len(fields))
 	for i, field := range slices.Backward(fields) {
@@ -95,7 +95,7 @@ func (c *columns) dict(fields []arrow.Field, values func(int) arrow.Array) appen
 	}
 }
 
-// item makes an appender that also writes NULL.
+// item returns an appender that also handles NULL.
 func (c *columns) item(f arrow.Field, values arrow.Array) appender {
 	if c.name == "" {
 		c.name = f.Name
@@ -122,7 +122,8 @@ func (c *columns) call(module, name string, count byte, arguments appender) appe
 	return func(p pickle, row int) pickle { return arguments(p.memo(function), row).call(count) }
 }
 
-// formerType returns the Python type that a field's values had as results; "" if Arrow's type says it.
+// formerType returns the Python type that a field's values had when a function returned them. It returns "" if the
+// Arrow type already implies that type.
 func formerType(f arrow.Field) string {
 	name, _ := f.Metadata.GetValue(format.PythonKey)
 	return name
@@ -163,7 +164,7 @@ func (c *columns) value(f arrow.Field, values arrow.Array) appender {
 	return c.scalar(f, values)
 }
 
-// scalar is value for types without children.
+// scalar is like value, for types without children.
 func (c *columns) scalar(f arrow.Field, values arrow.Array) appender {
 	if integer := format.Integers(values); integer != nil {
 		return func(p pickle, i int) pickle { return p.integer(integer(i)) }
@@ -173,7 +174,8 @@ func (c *columns) scalar(f arrow.Field, values arrow.Array) appender {
 	}
 	if t, ok := values.DataType().(arrow.DecimalType); ok {
 		digits := decimalDigits(values, t.GetScale())
-		if t.GetScale() == 0 && formerType(f) != "decimal" { // as DuckDB's sums of integers are
+		// A decimal without a fraction becomes an int, because DuckDB's sums of integers are such decimals.
+		if t.GetScale() == 0 && formerType(f) != "decimal" {
 			return c.call("builtins", "int", 1, digits)
 		}
 		return c.call("decimal", "Decimal", 1, digits)
@@ -256,7 +258,7 @@ func (c *columns) member(v array.Union) appender {
 	return func(p pickle, i int) pickle { return members[v.ChildID(i)](p, i) }
 }
 
-// mixed makes the appender of results that have several types.
+// mixed returns the appender for results that have several types.
 func (c *columns) mixed(v *array.Struct) appender {
 	variants := make([]appender, v.NumField())
 	for k, f := range v.DataType().(*arrow.StructType).Fields() {
@@ -274,7 +276,8 @@ func (c *columns) mixed(v *array.Struct) appender {
 	}
 }
 
-// absences returns an array that is NULL for the results that have a column's key; nil if all have it.
+// absences returns an array that is NULL in the rows whose result dict had the column's key. It returns nil if all
+// results had the key.
 func absences(f arrow.Field, values arrow.Array) arrow.Array {
 	if t, ok := f.Type.(*arrow.StructType); ok && formerType(f) == markMixed {
 		if k, ok := t.FieldIdx(kindNames[kindAbsent]); ok {
@@ -344,7 +347,7 @@ func (c *columns) mapping(v *array.Map) appender {
 	}
 }
 
-// collection makes the appender of lists or dicts, from the opcodes that begin and fill them.
+// collection returns the appender for lists or dicts, given the opcodes that begin and fill them.
 func collection(values array.ListLike, begin, fill byte, item appender) appender {
 	return func(p pickle, row int) pickle {
 		p = append(p, begin, '(')

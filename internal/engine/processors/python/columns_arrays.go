@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// numberCodes are the letters of numbers, both in numpy and in Python's module struct.
+// numberCodes are the type letters for numbers, which numpy and Python's struct module share.
 var numberCodes = map[arrow.Type]string{
 	arrow.BOOL: "?", arrow.FLOAT16: "e", arrow.FLOAT32: "f", arrow.FLOAT64: "d",
 	arrow.INT8: "b", arrow.INT16: "h", arrow.INT32: "i", arrow.INT64: "l",
@@ -31,7 +31,8 @@ func numpyType(t arrow.DataType) string {
 	return numberCodes[t.ID()]
 }
 
-// elementOf returns the element type of lists that lie one after another; nil for other types.
+// elementOf returns the element type of a list type whose lists are stored contiguously. It returns nil for other
+// types.
 func elementOf(t arrow.DataType) arrow.DataType {
 	switch t.ID() {
 	case arrow.LIST, arrow.LARGE_LIST, arrow.FIXED_SIZE_LIST:
@@ -48,7 +49,7 @@ func hasFixedNumbers(t arrow.DataType) bool {
 	return numberCodes[t.ID()] != ""
 }
 
-// hasTensors reports whether a list's elements have Arrow's type for tensors, and so a shape of their own.
+// hasTensors reports whether a list's elements have Arrow's tensor type, and therefore their own shape.
 func hasTensors(t arrow.DataType) bool {
 	list, ok := t.(arrow.ListLikeType)
 	return ok && format.AnyField(list.ElemField(), format.IsTensor)
@@ -78,8 +79,8 @@ type dense struct {
 	items []extent // at least one
 }
 
-// denseOf flattens nested lists. The first size is the number of rows. It returns false if a list is NULL,
-// or differs from its neighbours in length.
+// denseOf flattens nested lists. The first dimension is the number of rows. It returns false if a list is NULL, or
+// if lists at the same level differ in length.
 func denseOf(rows ...extent) (dense, bool) {
 	d := dense{make([]int, 1, 4), rows}
 	for _, e := range rows {
@@ -136,7 +137,8 @@ func (e extent) flags(isSet func(row int) bool) []byte {
 
 func (e extent) hasNull() bool { return e.NullN() > 0 && slices.Contains(e.flags(e.IsNull), 1) }
 
-// pickle calls the function array of arguments.py, which p must end with. put appends a bytearray.
+// pickle appends the arguments and the call of the function `array` in arguments.py. The pickle p must already end
+// with that function. The put argument appends a bytearray.
 func (d dense) pickle(p pickle, put func(pickle, ...[]byte) pickle) pickle {
 	p = append(append(p, '(').text(numpyType(d.items[0].DataType())), '(')
 	for _, size := range d.shape {
@@ -155,7 +157,8 @@ func (d dense) pickle(p pickle, put func(pickle, ...[]byte) pickle) pickle {
 	return append(put(p, nulls...), 't', 'R')
 }
 
-// tensor makes the appender of lists that become numpy arrays. Irregular ones go to another appender.
+// tensor returns the appender for lists that become numpy arrays. It passes irregular lists to the `irregular`
+// appender.
 func (c *columns) tensor(f arrow.Field, values arrow.Array, irregular appender) appender {
 	function, shape := c.global(helpers, "array"), c.tensorShape(f)
 	return func(p pickle, row int) pickle {
@@ -170,7 +173,8 @@ func (c *columns) tensor(f arrow.Field, values arrow.Array, irregular appender) 
 	}
 }
 
-// storedShape returns the shape of a field of Arrow's type for tensors; nil for other fields and for a wrong shape.
+// storedShape returns the shape of a field that has Arrow's tensor type. It returns nil for other fields, and if
+// the shape is invalid.
 func storedShape(f arrow.Field) (_ []int, isPermuted bool) {
 	var tensor struct{ Shape, Permutation []int }
 	text, _ := f.Metadata.GetValue("ARROW:extension:metadata")
@@ -190,7 +194,8 @@ func storedShape(f arrow.Field) (_ []int, isPermuted bool) {
 	return tensor.Shape, !slices.IsSorted(tensor.Permutation)
 }
 
-// tensorSizes is storedShape for results. No array fits a field with a permutation.
+// tensorSizes is like storedShape, for a function's results. It returns nil if the field has a permutation,
+// because no array fits such a field.
 func tensorSizes(f arrow.Field) []int {
 	if shape, isPermuted := storedShape(f); !isPermuted {
 		return shape
@@ -198,7 +203,7 @@ func tensorSizes(f arrow.Field) []int {
 	return nil
 }
 
-// tensorShape is storedShape for arguments.
+// tensorShape is like storedShape, for a function's arguments.
 func (c *columns) tensorShape(f arrow.Field) []int {
 	shape, isPermuted := storedShape(f)
 	if isPermuted {

@@ -19,14 +19,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// message is many records as one Python value. The function receive of arguments.py reads it.
+// message encodes many records as one Python value. The function `receive` in arguments.py reads it.
 type message struct {
 	columns
-	stacks  bool       // lists of numbers that happen to have one length become a further dimension
-	buffers [][][]byte // the parts of each bytearray that travels beside the pickle
+	// stacks means that lists of numbers become an additional dimension if they all happen to have the same
+	// length.
+	stacks  bool
+	buffers [][][]byte // the parts of each bytearray that is sent outside the pickle
 }
 
-// write writes the number of buffers, and each one's length and content. The first is the pickle.
+// write writes the number of buffers, and then each buffer's length and content. The first buffer is the pickle.
 func (m *message) write(to io.Writer, value pickle) error {
 	if m.fault != "" {
 		value = m.helper(nil, "refuse").text(m.fault).call(1)
@@ -40,7 +42,7 @@ func (m *message) write(to io.Writer, value pickle) error {
 	return err
 }
 
-// buffer is pickle.bytearray without a copy.
+// buffer is like pickle.bytearray, but doesn't copy the data.
 func (m *message) buffer(p pickle, parts ...[]byte) pickle {
 	m.buffers = append(m.buffers, parts)
 	return append(p, 0x97)
@@ -48,7 +50,7 @@ func (m *message) buffer(p pickle, parts ...[]byte) pickle {
 
 func (m *message) helper(p pickle, name string) pickle { return p.memo(m.global(helpers, name)) }
 
-// batch pickles record batches of one schema, at least one, in a format of --python-batches.
+// batch pickles one or more record batches with the same schema, in one of the formats of --python-batches.
 func (m *message) batch(as string, batches []arrow.RecordBatch) pickle {
 	switch as {
 	case "numpy":
@@ -66,7 +68,7 @@ func (m *message) batch(as string, batches []arrow.RecordBatch) pickle {
 	return m.stream("arrow_table", batches)
 }
 
-// eachColumn calls f with each column's key as the name of its field.
+// eachColumn calls f for each column. The field passed to f is named after the column's dict key.
 func (m *message) eachColumn(batches []arrow.RecordBatch, f func(arrow.Field, []arrow.Array)) {
 	fields := batches[0].Schema().Fields()
 	m.eachKey(fields, func(k int, key string) {
@@ -88,8 +90,8 @@ func (m *message) byName(p pickle, batches []arrow.RecordBatch, column func(pick
 	return append(p, 'u')
 }
 
-// narrowed converts sums of integers and intervals to 64 bits, with which DataFrames can compute. It
-// returns nil for other types, and if a value doesn't fit.
+// narrowed converts intervals and sums of integers to 64-bit types, which DataFrames can compute with. It returns
+// nil for other types, and if a value doesn't fit.
 func (m *message) narrowed(f arrow.Field, chunks []arrow.Array) (narrow []arrow.Array) {
 	for _, chunk := range chunks {
 		to, read := m.reader64(f, chunk)
@@ -152,7 +154,8 @@ func (m *message) numpyColumn(p pickle, f arrow.Field, chunks []arrow.Array) pic
 	return d.pickle(m.helper(p, "array"), m.buffer)
 }
 
-// objects pickles a numpy array of the values that records would have.
+// objects pickles a column as a numpy array of objects. The objects are the values that a per-record function
+// would get.
 func (m *message) objects(p pickle, f arrow.Field, chunks []arrow.Array) pickle {
 	p = append(m.helper(p, "objects"), ']')
 	for _, chunk := range chunks {
@@ -162,7 +165,8 @@ func (m *message) objects(p pickle, f arrow.Field, chunks []arrow.Array) pickle 
 		}
 		p = append(p, '(')
 		for i := range chunk.Len() {
-			if len(p) > cap(p)/4*3 { // append would grow a large pickle in many small steps
+			// Grow the pickle in one large step, because append would take many small ones.
+			if len(p) > cap(p)/4*3 {
 				p = slices.Grow(p, 2*len(p))
 			}
 			p = item(p, i)
@@ -187,7 +191,8 @@ func (m *message) pandasColumn(p pickle, f arrow.Field, chunks []arrow.Array) pi
 		if _, ok := chunks[0].(*array.Dictionary).Dictionary().(textArray); ok && !isParsed {
 			return m.categories(p, chunks).boolean(t.Ordered).call(3)
 		}
-	case *arrow.Date32Type, arrow.ListLikeType: // pandas has no dates, and one dimension
+	// These become objects: pandas has no date type, and its columns have only one dimension.
+	case *arrow.Date32Type, arrow.ListLikeType:
 		return m.objects(p, f, chunks)
 	}
 	return m.numpyColumn(p, f, chunks)
@@ -199,7 +204,7 @@ type textArray interface {
 	Value(row int) string
 }
 
-// texts pickles strings without an object for each.
+// texts pickles strings without creating an object for each string.
 func (m *message) texts(p pickle, chunks []arrow.Array) pickle {
 	rows := 0
 	for _, chunk := range chunks {
@@ -223,7 +228,8 @@ func (m *message) texts(p pickle, chunks []arrow.Array) pickle {
 	return m.buffer(m.buffer(p, data...), valid).call(3)
 }
 
-// categories pickles the function categories with the codes and the names. Each chunk may have other names.
+// categories pickles the helper function `categories`, followed by the codes and the category names. Each chunk
+// may have different names.
 func (m *message) categories(p pickle, chunks []arrow.Array) pickle {
 	codes, names, known := array.NewInt32Builder(memory.DefaultAllocator), pickle{']', '('}, map[string]int32{}
 	for _, chunk := range chunks {

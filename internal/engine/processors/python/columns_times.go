@@ -13,8 +13,8 @@ import (
 
 const cutNanoseconds = "has nanoseconds, which are cut to microseconds"
 
-// times makes the appender of dates, times and intervals. Python restores a date, a time and a
-// datetime from its state, a few bytes.
+// times returns the appender for dates, times and intervals. Python restores a date, a time or a datetime from its
+// pickle state, which is a few bytes.
 func (c *columns) times(values arrow.Array) appender {
 	switch t := values.DataType().(type) {
 	case *arrow.Date32Type, *arrow.Date64Type:
@@ -48,7 +48,7 @@ func (c *columns) times(values arrow.Array) appender {
 	})
 }
 
-// finite is format.Times, but replaces DuckDB's infinities by Python's first and last times.
+// finite is like format.Times, but replaces DuckDB's infinities with Python's minimum and maximum times.
 func (c *columns) finite(values arrow.Array) func(row int) time.Time {
 	at, replaced := format.Times(values), c.noter("has infinite times, which become the years 1 and 9999")
 	return func(row int) time.Time {
@@ -143,7 +143,7 @@ func (c *columns) lengths(values arrow.Array) func(row int) (seconds, micros int
 	return nil
 }
 
-// day appends the date to a state.
+// day appends the date to a pickle state.
 func (c *columns) day(state []byte, t time.Time) []byte {
 	year, month, day := t.Date()
 	if year < 1 || year > 9999 {
@@ -152,7 +152,7 @@ func (c *columns) day(state []byte, t time.Time) []byte {
 	return append(state, byte(year>>8), byte(year), byte(month), byte(day))
 }
 
-// clock appends the time of day to a state.
+// clock appends the time of day to a pickle state.
 func clock(state []byte, t time.Time) []byte {
 	hour, minute, second := t.Clock()
 	micros := t.Nanosecond() / 1000

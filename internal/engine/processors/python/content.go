@@ -16,17 +16,18 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// A function gets a file's record without the content, and asks for that at its first access. The engine reads
-// the file, because the function's process may have no right to, and no client for a bucket.
+// A function gets a file's record without the content, and requests the content on first access. The engine reads
+// the file, because the function's process may lack permission to read it, and has no client for buckets.
 
 const (
 	// ContentAlias is Ray Data's name for a file's content.
 	ContentAlias = "bytes"
-	// aheadBytes is the largest file that is read before its call, while calls ask for their files.
+	// aheadBytes is the size of the largest file that is read ahead of its call. Files are read ahead only while
+	// the calls keep asking for their content.
 	aheadBytes = 16 << 20
 )
 
-// isFile reports whether records have a file's content, and no column with the name of its alias.
+// isFile reports whether the records have a column for a file's content, and no column named ContentAlias.
 func isFile(schema *arrow.Schema) bool {
 	content, _ := schema.FieldsByName(source.Content)
 	return len(content) == 1 && format.TypeName(content[0].Type) == "BLOB" && !schema.HasField(ContentAlias)
@@ -52,7 +53,8 @@ func leftUnread(in processor.Input) processor.Input {
 	return in
 }
 
-// needsContentAtOnce reports whether the function gets a file's content, but not in a dict that can ask for it.
+// needsContentAtOnce reports whether the function needs a file's content up front, because it doesn't get a dict
+// that can request the content later.
 func (f *function) needsContentAtOnce() bool {
 	if inputs := f.options.GetInputs(); len(inputs) > 0 {
 		return slices.Contains(inputs, source.Content) || slices.Contains(inputs, ContentAlias)
@@ -60,7 +62,7 @@ func (f *function) needsContentAtOnce() bool {
 	return f.options.GetBatches() && f.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY
 }
 
-// contentReader is an output that reads the unread files among its records.
+// contentReader is an output that reads the content of any unread files among the records written to it.
 type contentReader struct {
 	processor.Output
 	ctx context.Context
@@ -83,7 +85,7 @@ func (r contentReader) WriteRecords(batch arrow.RecordBatch) error {
 	return r.Output.WriteRecords(whole)
 }
 
-// prepare reads a file whose content the call needs at once, or will probably ask for.
+// prepare reads a file's content if the call needs it immediately, or will probably ask for it.
 func (c *cutter) prepare(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	switch file, isUnread := batch.(*processor.Unread); {
 	case !isUnread:
@@ -95,7 +97,7 @@ func (c *cutter) prepare(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	return batch, nil
 }
 
-// asUnread makes a pickled dict ask for the content of a request.
+// asUnread wraps a pickled dict so that it asks for its content on demand, using the given request number.
 func asUnread(dict pickle, request uint32) pickle {
 	return append(pickle{}.global(helpers, "unread"), dict...).global(helpers, "fetch").integer(int64(request)).call(3)
 }
@@ -108,7 +110,7 @@ func smallFile(ctx context.Context, file *processor.Unread) (whole arrow.RecordB
 	return whole
 }
 
-// badRow describes a row as a bad record, without the NULL that stands for an unread content.
+// badRow describes a row as a bad record. It omits the NULL that stands for unread content.
 func badRow(rows format.Rows, row int, reason string) *processor.BadRecord {
 	if _, isUnread := rows.RecordBatch.(*processor.Unread); isUnread {
 		at := format.FieldIndex(rows.Schema(), source.Content)
@@ -119,8 +121,8 @@ func badRow(rows format.Rows, row int, reason string) *processor.BadRecord {
 	return rows.Bad(row, reason)
 }
 
-// offerContent lets a request ask for its files. The result ends the offer, and returns the error of a read.
-// Such an error is the attempt's, even if the function has caught it.
+// offerContent lets a request ask for the content of its files. The returned function ends the offer, and returns
+// any error from reading the files. Such an error fails the attempt, even if the Python function caught it.
 func (t *talk) offerContent(a *answer, files []*processor.Unread) (end func() error) {
 	if len(files) == 0 {
 		return func() error { return nil }
@@ -160,10 +162,12 @@ func pickleContents(ctx context.Context, files []*processor.Unread) ([][]byte, e
 	return append(parts, []byte{'e'}), nil
 }
 
-// mostQuestions is how many frames F of one process may wait for their answer. It exceeds the calls that share one.
+// mostQuestions limits how many F frames of one process may be waiting for an answer. It exceeds the number of
+// calls that can share a process.
 const mostQuestions = 1 << 14
 
-// sendContent answers the frame F, in the background. The answer is None if the request has ended, or has asked before.
+// sendContent answers an F frame in the background. The answer is None if the request has ended, or has already
+// asked for the content.
 func (p *process) sendContent(request uint32, a *answer) (isValid bool) {
 	var read *func() [][]byte
 	if a != nil {

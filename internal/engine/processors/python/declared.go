@@ -28,7 +28,7 @@ func readAs(columns []*workpb.Column, zone string) (format.Request, processor.In
 		processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32}
 }
 
-// Converts reports whether a function's results get all these declared types. Values of rare
+// Converts reports whether a function's results can be converted to all of these declared types. Values of rare
 // types, such as UUID and ENUM, are left as text for DuckDB to cast.
 func Converts(columns []*workpb.Column) bool {
 	request, in := readAs(columns, "")
@@ -63,7 +63,8 @@ func fallback(typ string, text []byte, quoted bool) ([]byte, bool) {
 // declared has the columns that a stage declares.
 type declared struct {
 	schema *arrow.Schema
-	// parsers convert values of another type, such as a date in a str, by the rules for files. Each has one column.
+	// parsers convert values of a different type, such as a date in a str, by the same rules as for files. Each
+	// parser handles one column.
 	parsers []*reader.Decoder
 }
 
@@ -108,7 +109,7 @@ func (t *talk) declaredColumn(at int, values []*value) (arrow.Array, error) {
 	return array.Concatenate(pieces, memory.DefaultAllocator)
 }
 
-// findUndeclared adds the keys in a value for which its type has no field.
+// findUndeclared adds to keys the dict keys in v for which the type t has no field.
 func findUndeclared(v *value, t arrow.DataType, keys map[string]bool) {
 	for i := range v.items {
 		switch t := t.(type) {
@@ -164,7 +165,8 @@ func (t *talk) declaredTable(result []resultColumn, rows int, complete bool) (_ 
 	return array.NewRecordBatch(schema, columns, int64(rows)), nil
 }
 
-// merge adds a column whose name differs at most in case. It reports whether all values found a place.
+// merge merges into c another column whose name differs at most in case. It reports whether all of the other
+// column's values could be stored.
 func (c *resultColumn) merge(other resultColumn) bool {
 	if c.values == nil && c.array == nil {
 		*c = other

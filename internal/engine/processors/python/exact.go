@@ -11,11 +11,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// These marks exist only between Python steps. Unite settles the fields that have them.
+// These marks exist only between Python steps. Unite gives the marked fields ordinary types.
 const (
-	// markMixed is on a struct with a field for each variant of the values. One of them is not NULL.
+	// markMixed marks a struct that has one field for each variant of the values. In each row, one of these fields
+	// is not NULL.
 	markMixed = "mixed"
-	// markUnknown is on a field that has no value to tell its type.
+	// markUnknown marks a field whose type is unknown because it has no values.
 	markUnknown = "unknown"
 )
 
@@ -39,7 +40,7 @@ func mapOf(key, item arrow.Field) arrow.DataType {
 	return arrow.MapOfFields(key, item)
 }
 
-// variant is what values must have in common to share an Arrow type without a change.
+// variant holds the properties that values must share in order to be stored unchanged in one Arrow type.
 type variant struct {
 	kind       kind
 	dtype      dtype
@@ -69,7 +70,7 @@ func (v variant) String() string {
 	return fmt.Sprint(kindNames[v.kind], " ", v.dimensions, dtypes[v.dtype].code, v.zone)
 }
 
-// isSurelyLike is a fast test that two values have one variant.
+// isSurelyLike is a fast test for whether two values have the same variant. It may return false even if they do.
 func (v *value) isSurelyLike(other *value) bool {
 	return v.kind == other.kind && v.dtype == other.dtype && v.kind&(kindArray|kindAware|kindList) == 0
 }
@@ -88,7 +89,7 @@ func variantsOf(values []*value) (all []variant) {
 	return all
 }
 
-// only returns the values with None in place of those of other variants.
+// only returns the values, with None replacing every value of another variant.
 func (v variant) only(values []*value) []*value {
 	values = slices.Clone(values)
 	for i := range values {
@@ -99,9 +100,9 @@ func (v variant) only(values []*value) []*value {
 	return values
 }
 
-// exact finds the field that holds the values of one column of one record batch without a change.
+// exact finds a field that holds the values of one column of one record batch unchanged.
 type exact struct {
-	fit   fit // for the fields of the input
+	fit   fit // how closely values must fit the input's fields
 	tell  func(change string)
 	level int
 }
@@ -116,14 +117,16 @@ func (e exact) keep(values []*value, given arrow.Field) (arrow.Field, arrow.Arra
 	if data == nil {
 		return given, nil
 	}
-	if !arrow.TypeEqual(plain.Type, given.Type) && reader.MarkOf(given) == "" { // the mark restores an ENUM
+	// No note is needed if the field has a mark, which restores an ENUM.
+	if !arrow.TypeEqual(plain.Type, given.Type) && reader.MarkOf(given) == "" {
 		e.tell(fmt.Sprintf("keeps its values, but changes from the type %s to %s", given.Type, plain.Type))
 	}
 	plain.Nullable = plain.Nullable || data.NullN() > 0
 	return plain, data
 }
 
-// inner returns the field for the values inside others. given is their field in the input, if it has a type.
+// inner returns the field for values that are nested in other values. The `given` argument is their field in the
+// input, and has no type if there is none.
 func (e exact) inner(name string, values []*value, given arrow.Field) arrow.Field {
 	e.level++
 	f, data := e.keep(values, given)
@@ -134,7 +137,7 @@ func (e exact) inner(name string, values []*value, given arrow.Field) arrow.Fiel
 	return f
 }
 
-// infer returns a field, without a name, for values that don't fit the given one.
+// infer returns an unnamed field for values that don't fit the field `given`.
 func (e exact) infer(values []*value, given arrow.Field) arrow.Field {
 	switch variants := variantsOf(values); {
 	case len(variants) == 0:
@@ -160,7 +163,7 @@ func (e exact) infer(values []*value, given arrow.Field) arrow.Field {
 	}
 }
 
-// uniform is infer for values of one variant.
+// uniform is like infer, for values of a single variant.
 func (e exact) uniform(k kind, values []*value, given arrow.Field) arrow.Field {
 	if at := slices.IndexFunc(values, func(v *value) bool { return v.standIn > standsForArray }); at >= 0 {
 		e.tell(standIns[values[at].standIn])
@@ -252,7 +255,7 @@ func firstOf(values []*value) *value {
 	return values[slices.IndexFunc(values, func(v *value) bool { return v.kind != kindNone })]
 }
 
-// itemsOf returns every step-th item of each value, from the index first on.
+// itemsOf returns every step-th item of each value, starting at index first.
 func itemsOf(values []*value, first, step int) []*value {
 	count := 0
 	for _, v := range values {
@@ -283,7 +286,7 @@ func childOf(f arrow.Field, name string) (child arrow.Field) {
 	return child
 }
 
-// plainLayout replaces the layouts that build doesn't write with the ordinary one for the same values.
+// plainLayout replaces the Arrow layouts that build can't write with the ordinary layout for the same values.
 func plainLayout(f arrow.Field) arrow.Field {
 	switch t := f.Type.(type) {
 	case *arrow.DictionaryType:

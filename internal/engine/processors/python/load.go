@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// acquire gives the batch a process that has loaded the function, unless it has one.
+// acquire gives the batch a process that has loaded the function, unless the batch already has one.
 func (t *talk) acquire() error {
 	if t.process != nil && !t.process.retired.Load() {
 		return nil
@@ -40,10 +40,10 @@ func (t *talk) acquire() error {
 	return t.failure(t.explain(new(*loaded.fault)), nil)
 }
 
-// join makes the batch a user of the shared process, or of one from the pool.
+// join makes the batch a user of the shared process, or of a process from the pool.
 func (t *talk) join() error {
 	shares := t.sharesProcess && !t.alone
-	if shares { // one batch starts the process for all
+	if shares { // only one batch starts the shared process
 		select {
 		case t.joining <- struct{}{}:
 			defer func() { <-t.joining }()
@@ -76,7 +76,7 @@ func (t *talk) joinCommon() bool {
 	return true
 }
 
-// borrow takes a process from the pool. A new one gets the tables and the module.
+// borrow takes a process from the pool. A newly started process is sent the tables and the module.
 func (t *talk) borrow() (*process, error) {
 	warm, err := t.pool.Borrow(t.attempt, t.in)
 	if err != nil {
@@ -113,7 +113,8 @@ func (t *talk) leave() (discard bool) {
 	p := t.process
 	t.process = nil
 	delete(p.users, t)
-	for other := range p.users { // printed text needs an attempt that is still running
+	// Redirect the process's printed text to an attempt that is still running.
+	for other := range p.users {
 		p.ReportTo(other.attempt)
 		return false
 	}
@@ -168,8 +169,8 @@ func (t *talk) settings(p *process) pickle {
 // newPickle returns the start of a pickle.
 func newPickle() pickle { return pickle{0x80, 4} }
 
-// search says when imports look in the module's folder. A file that another job wrote there
-// must not replace an installed module.
+// search returns where the module's folder goes in the import path: "first", "last" or "never". A file that
+// another job wrote to that folder must not shadow an installed module.
 func (t *talk) search() string {
 	switch {
 	case !t.shared:
@@ -181,5 +182,5 @@ func (t *talk) search() string {
 			return "first"
 		}
 	}
-	return "never" // it would be the worker's working folder
+	return "never" // the module's folder would be the worker's working folder
 }

@@ -16,8 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// With the options filter and column, the records stay in this process. modes.py turns the function's results
-// into one column, and a merger puts the two together.
+// With the options `filter` and `column`, the records stay in the worker's process. modes.py turns the function's
+// results into one column, and a merger combines that column with the records.
 
 // verdict is the column with the results of a filter.
 var verdict = &workpb.Column{Name: "__keep", Type: "BOOLEAN"}
@@ -41,8 +41,8 @@ func (f *function) modeSettings(s pickle) pickle {
 	return s
 }
 
-// onlyInputs returns those of the named columns that a batch has; all columns if there are no names. The caller
-// releases the result.
+// onlyInputs returns the named columns that exist in a batch, or all columns if names is empty. The caller must
+// release the result.
 func onlyInputs(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	var fields []arrow.Field
 	var columns []arrow.Array
@@ -58,7 +58,7 @@ func onlyInputs(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	return array.NewRecordBatch(arrow.NewSchema(fields, new(batch.Schema().Metadata())), columns, batch.NumRows())
 }
 
-// arguments is slice with the rows and the columns that the function gets.
+// arguments is like slice, but returns only the rows and columns that the function gets.
 func (s *spans) arguments(from, end int) (batches []arrow.RecordBatch) {
 	all := s.slice(from, end)
 	defer releaseBatches(all)
@@ -92,19 +92,19 @@ func (p *pickled) slice(from, end int) []arrow.RecordBatch {
 	return []arrow.RecordBatch{lines.NewRecordBatch()}
 }
 
-// merger is an output that takes one value for each record whose call has succeeded, and writes those records.
+// merger is an output that receives one value for each record whose call succeeded, and writes these records.
 type merger struct {
 	processor.Output
 	options *pb.PythonOptions
 	ofLines bool
-	waiting []arrow.RecordBatch // the records without a value; no batch is empty
+	waiting []arrow.RecordBatch // records still waiting for their value; no batch is empty
 }
 
 // expect adds the records of successful calls, and releases the batches.
 func (m *merger) expect(batches []arrow.RecordBatch) {
 	defer releaseBatches(batches)
 	var names []string
-	if m.ofLines { // as for `*` in a query
+	if m.ofLines { // keep only the column `line`, as `*` does in a query
 		names = []string{"line"}
 	}
 	for _, batch := range batches {

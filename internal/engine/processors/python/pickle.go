@@ -5,7 +5,7 @@ import (
 	"math"
 )
 
-// pickle writes values in Python's pickle, which Python loads faster than JSON. Arrays need Python 3.8.
+// pickle builds values in Python's pickle format, which Python loads faster than JSON. Arrays need Python 3.8.
 type pickle []byte
 
 // text appends a str, which must be UTF-8.

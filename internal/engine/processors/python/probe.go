@@ -12,9 +12,9 @@ import (
 // probeWithin limits the import of a module during planning.
 const probeWithin = time.Minute
 
-// IsAsync asks the step's interpreter whether its function is async, and makes no call. It imports the module only if
-// that is allowed and the syntax can't tell. A module that fails to load counts as plain, because it may
-// load where its batches run.
+// IsAsync asks the step's interpreter whether the function is async, without calling the function. It imports the
+// module only if that is allowed and the syntax alone doesn't show the answer. If the module fails to load, the
+// function counts as not async, because the module may still load on the workers that run its batches.
 func IsAsync(ctx context.Context, a *processor.Attempt, step *workpb.PythonStep, in *box.Box, mayImport bool) (bool, error) {
 	program, start := Command(step), "main(Probe)"
 	if mayImport {

@@ -60,7 +60,7 @@ func TestPythonSaysWhetherAFunctionIsAsync(t *testing.T) {
 	}
 }
 
-// A retry may bring other code, and a plain function may not be safe in threads.
+// A retry may come with different code, and a function that is not async may be unsafe to call from threads.
 func TestAFunctionThatIsNoLongerAsyncIsRefused(t *testing.T) {
 	moduleStep(t, "def parse(line): pass", &workpb.PythonStep{Options: &pb.PythonOptions{}, Async: true}).fails(lines("a\n"), fatal, "planned for an async def")
 }

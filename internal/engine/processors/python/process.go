@@ -17,21 +17,22 @@ import (
 )
 
 const (
-	// headerBytes are the letter, the request and the length that begin a frame. calls.py lists the frames.
+	// headerBytes is the size of a frame's header: a letter, a request number and a length. calls.py lists the
+	// frames.
 	headerBytes = 13
-	// doneBytes are the two counts that begin the frame D.
+	// doneBytes is the size of the two counts at the start of a D frame.
 	doneBytes = 12
 	// trustedBytes is the longest frame whose memory is allocated before its content arrives.
 	trustedBytes = 16 << 20
 )
 
-// process is a Python process. Its answers are always read at once, so a batch with a slow output
-// delays no other batch.
+// process is a Python process. Its answers are always read immediately, so a batch with a slow output doesn't
+// delay other batches.
 type process struct {
 	*command.Warm
-	loaded  *answer        // to the request M
+	loaded  *answer        // the answer to the M request, which loads the function
 	users   map[*talk]bool // guarded by function.mu
-	retired atomic.Bool    // it gets no new request, and ends with its last user
+	retired atomic.Bool    // the process gets no new requests, and ends when its last user leaves
 
 	questions atomic.Int32 // frames F that wait for their answer
 
@@ -46,14 +47,16 @@ type process struct {
 
 // answer is the answer to one request. Its fields are valid when done is closed.
 type answer struct {
-	request   uint32
-	second    bool // it was made while another was open, or had ruined the process
+	request uint32
+	// second means that the request was made while another request was open, or after another request had ruined
+	// the process.
+	second    bool
 	done      chan struct{}
 	forgotten chan struct{}
 	content   atomic.Pointer[func() [][]byte] // see offerContent
 	results   spool
-	calls     int    // that succeeded
-	fault     *fault // of the call after them
+	calls     int    // the number of calls that succeeded
+	fault     *fault // the fault of the next call, if it failed
 }
 
 func newProcess(pool command.Pool, warm *command.Warm) *process {
@@ -74,7 +77,7 @@ func (p *process) expect(attempt *processor.Attempt) *answer {
 	return a
 }
 
-// overlaps reports whether a request has not had the process to itself.
+// overlaps reports whether a request shared the process with another request at any time.
 func (p *process) overlaps(a *answer) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -112,7 +115,7 @@ func writeFrame(to io.Writer, letter byte, request uint32, parts ...[]byte) erro
 	return err
 }
 
-// write writes whole frames. A broken pipe is no error, because listen reports the end of the process.
+// write writes whole frames. It ignores a broken pipe, because listen reports the end of the process.
 func (p *process) write(frames func(io.Writer) error) error {
 	p.writing.Lock()
 	defer p.writing.Unlock()
@@ -133,8 +136,8 @@ func (p *process) send(ctx context.Context, _ *answer, frames func(io.Writer) er
 	return err
 }
 
-// post writes a request in the background, and cancels it when it is forgotten. So a batch can end
-// while the process is too busy to read, and leaves no half frame.
+// post writes a request in the background, and cancels the request if its answer is forgotten. This lets a batch
+// end while the process is too busy to read, without leaving a partial frame in the pipe.
 func (p *process) post(_ context.Context, a *answer, frames func(io.Writer) error) error {
 	var request bytes.Buffer
 	if err := frames(&request); err != nil {
@@ -186,7 +189,7 @@ func (p *process) readFrame() bool {
 	switch a := p.open[request]; {
 	case letter == 'F':
 		return p.sendContent(request, a)
-	case a == nil: // it was forgotten
+	case a == nil: // the answer was forgotten
 	case letter == 'R':
 		a.results.add(content)
 	default:

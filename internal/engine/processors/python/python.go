@@ -60,7 +60,8 @@ var (
 	sharedCode string
 )
 
-// definitions returns the program for a step, without its start. Each process compiles it, so it has only the needed parts.
+// definitions returns the Python program for a step, without the code that starts it. It includes only the parts
+// that the step needs, because each process compiles it.
 func definitions(step *workpb.PythonStep) string {
 	code := startCode + resultsCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
 	if o := step.GetOptions(); jobspec.KeepsRecords(o) || len(o.GetInputs()) > 0 {
@@ -96,9 +97,11 @@ func New(step *workpb.PythonStep, in *box.Box) processor.Step {
 }
 
 func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.Box) *function {
-	// Newer versions of Python import modules before the runner can clean the path.
+	// Set PYTHONSAFEPATH, because newer versions of Python import modules before the runner can clean the import
+	// path.
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
-	// glibc would return the memory of each large array to the kernel, and fault it in again for the next call.
+	// Raise glibc's thresholds. By default it would return the memory of each large array to the kernel, and fault
+	// it in again for the next call.
 	program.Options.Env["MALLOC_MMAP_THRESHOLD_"], program.Options.Env["MALLOC_TRIM_THRESHOLD_"] = "33554432", "67108864"
 	maps.Copy(program.Options.Env, step.GetOptions().GetEnv())
 	if step.GetOptions().GetInterpreter() == "" {
@@ -136,10 +139,10 @@ func activated(interpreter string) string {
 // function is the step that calls a function.
 type function struct {
 	path, name   string
-	called       string // in messages
+	called       string // the function's name in messages
 	shared       bool   // the worker runs other people's jobs
 	options      *pb.PythonOptions
-	columns      []*workpb.Column // of the results, if the stage declares them
+	columns      []*workpb.Column // the columns of the results, if the stage declares them
 	asJSON       bool             // undeclared results are written as JSON lines
 	afterProgram bool             // as in workpb.PythonStep
 	unused       []string         // as in workpb.PythonStep
@@ -148,12 +151,12 @@ type function struct {
 	grace      time.Duration // timeoutGrace, except in tests
 	blockBytes int           // the size at which a block of pickled records ends
 	pace       atomic.Int64  // how many records go into a request
-	askedLast  atomic.Bool   // the latest call has asked for the content of its files
+	askedLast  atomic.Bool   // the latest call asked for the content of its files
 	logged     atomic.Bool   // a failed call is in the log
 
 	sharesProcess bool
 	joining       chan struct{} // full while a batch finds or starts the shared process
-	aloneSlots    chan struct{} // has an item for each call in requestAlone
+	aloneSlots    chan struct{} // semaphore with one item for each call in requestAlone
 	mu            sync.Mutex
 	common        *process // the shared process; nil while no batch uses it
 }

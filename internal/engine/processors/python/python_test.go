@@ -29,12 +29,12 @@ func TestMain(m *testing.M) {
 		fmt.Println("SKIPPED: there is no python3:", err)
 		return
 	}
-	// A version manager's own python3 is a script that takes its time.
+	// Put the real interpreter first, because a version manager's python3 is a slow wrapper script.
 	os.Setenv("PATH", filepath.Dir(strings.TrimSpace(string(path)))+":"+os.Getenv("PATH"))
 	os.Exit(m.Run())
 }
 
-// call is a function under test, and what became of its batch.
+// call holds a function under test, and the outcome of its batch.
 type call struct {
 	processor.Step
 	t     *testing.T
@@ -42,13 +42,14 @@ type call struct {
 	stage string
 	mu    sync.Mutex
 	bad   []*processor.BadRecord
-	most  int // bad records that may be left out
+	most  int // how many bad records may be skipped
 	read  int64
 	rows  int64
 	out   bytes.Buffer
 }
 
-// module makes a step of a module's text; parse is called, and its results are JSON lines.
+// module makes a step from a module's text. The step calls the function `parse`, and writes its results as JSON
+// lines.
 func module(t *testing.T, text string, options *pb.PythonOptions) *call {
 	t.Helper()
 	return moduleStep(t, text, &workpb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: !options.GetBatches()})
@@ -57,7 +58,8 @@ func module(t *testing.T, text string, options *pb.PythonOptions) *call {
 func moduleStep(t *testing.T, text string, step *workpb.PythonStep) *call {
 	t.Helper()
 	step.Options.Module = text
-	step.Async = step.Async || strings.Contains(text, "async def parse") || strings.Contains(text, "async def __call__") // in place of the planner
+	// Detect async functions here, since there is no planner.
+	step.Async = step.Async || strings.Contains(text, "async def parse") || strings.Contains(text, "async def __call__")
 	c := &call{t: t, path: filepath.Join(t.TempDir(), "clean.py")}
 	step.Function = c.path + ":parse"
 	c.Step = New(step, nil)
@@ -112,7 +114,7 @@ func (c *call) gives(in processor.Input, want string) {
 	}
 }
 
-// fails runs a batch that must fail, and gives why.
+// fails runs a batch that must fail, and returns the failure.
 func (c *call) fails(in processor.Input, class pb.OutcomeClass, parts ...string) *pb.Failure {
 	c.t.Helper()
 	_, err := c.run(in)
@@ -174,7 +176,7 @@ def parse(line):
 	}
 }
 
-// detail is what a failure shows besides its message.
+// detail returns the details of a failure, apart from its message.
 func detail(err error) string {
 	var f *processor.Failure
 	errors.As(err, &f)

@@ -31,7 +31,8 @@ func (t *talk) passOn() error {
 	return err
 }
 
-// finishResults follows the last call of a batch that succeeded. The next step learns declared columns in any case.
+// finishResults runs after the last call of a successful batch. It ensures that the next step learns the declared
+// columns, even if there were no results.
 func (t *talk) finishResults() error {
 	if err := t.passOn(); err != nil || t.declared == nil {
 		return err
@@ -45,10 +46,10 @@ func (t *talk) closeResults() {
 	}
 }
 
-// spoolBytes is how much of the results that must wait is held in memory.
+// spoolBytes is how many bytes of pending results are held in memory.
 const spoolBytes = 16 << 20
 
-// spoolFile creates a file for results that must wait.
+// spoolFile creates a file for pending results.
 func spoolFile(tempDir func() (string, error)) (*os.File, error) {
 	folder, err := tempDir()
 	if err != nil {
@@ -61,7 +62,7 @@ func spoolFile(tempDir func() (string, error)) (*os.File, error) {
 // beyond spoolBytes go to a file.
 type spool struct {
 	tempDir func() (string, error)
-	given   *arrow.Schema // of the request's records; nil for lines
+	given   *arrow.Schema // the schema of the request's records; nil for lines
 	masked  []string      // see block.masked
 	memory  [][]byte
 	file    *os.File

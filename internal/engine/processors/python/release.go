@@ -6,13 +6,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// lateRequest releases the records behind the slow call of an open request.
+// lateRequest releases the records that are waiting behind a slow call in an open request.
 //
-// The process moves its cursor before it checks whether its window is over. So after the window, no record
-// beyond the cursor gets a call from this request, however the process was delayed.
+// The process advances its cursor before it checks whether its window is over. So once the window is over, this
+// request calls no record beyond the cursor, no matter how the process was delayed.
 type lateRequest struct {
-	due        <-chan time.Time // of the next look; nil if there is none
-	windowOver bool             // by the time of that look
+	due        <-chan time.Time // fires when look must run next; nil if it need not
+	windowOver bool             // the window will be over when due fires
 }
 
 func newLateRequest(calls *processor.Calls) (l lateRequest) {
@@ -22,19 +22,23 @@ func newLateRequest(calls *processor.Calls) (l lateRequest) {
 	return l
 }
 
-// look releases the records behind the request for those before end, or sets the time for another look.
+// look checks on the open request, which covers the block's records before end. It either releases the records
+// that this request won't reach, or schedules another look.
 func (l *lateRequest) look(t *talk, b *block, end int) {
 	last := end - 1
 	switch n := end - b.next; {
 	case n == 0:
 		return
-	case t.options.GetBatches(): // the halves of a failed call go on to the block's end
+	// Keep the whole block: if the call fails, its halves are called up to the block's end.
+	case t.options.GetBatches():
 		last = b.len() - 1
-	case b.repeats > b.next+1: // the calls that a crash has lost go on beyond this request
+	// Release nothing: the calls that were lost in a crash must be repeated beyond this request.
+	case b.repeats > b.next+1:
 		return
 	case n > 1:
 		last = b.next + t.process.cursor(n)
-		if calling := t.process.Calling(); !calling || !l.windowOver { // read second: the cursor is reset after the calls
+		// Check Calling after reading the cursor, because the cursor is reset once the calls are over.
+		if calling := t.process.Calling(); !calling || !l.windowOver {
 			l.due, l.windowOver = time.After(2*window), calling
 			return
 		}

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// window is how long a request starts calls. Then the process answers, so that results and
-	// progress move on. A crash loses the results of one window at most.
+	// window is how long a request keeps starting new calls. After that the process answers, so that results and
+	// progress are passed on. A crash loses at most one window's results.
 	window = 25 * time.Millisecond
 	// timeoutGrace is how long a call may take to end after its timeout has interrupted it.
 	timeoutGrace = 2 * time.Second
@@ -25,7 +25,7 @@ const (
 	slowRecordBytes = 100
 )
 
-// faultKind says how a call or the loading failed. The frame D has these names.
+// faultKind says how a call, or the loading of the function, failed. The D frame uses these names.
 type faultKind string
 
 const (
@@ -46,7 +46,7 @@ type fault struct {
 	printed           string      // the end of the process's standard error
 	exit              *pb.Failure // set after a crash
 	took              time.Duration
-	lost              int  // good calls before this one whose results ended with the process
+	lost              int  // earlier successful calls whose results were lost with the process
 	shared            bool // a shared process has ended or hangs, and another call may be the cause
 }
 
@@ -72,7 +72,8 @@ func (t *talk) failedRecord(f *fault, b *block, i int) *processor.BadRecord {
 	return bad
 }
 
-// failure converts a fault for the user. bad is its record; nil if that is unknown.
+// failure converts a fault to a failure for the user. The bad argument is the failed record, or nil if that is
+// unknown.
 func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
 	detail := &pb.Failure{Message: t.message(f, ""), Detail: f.printed + f.traceback, ExitStatus: -1}
 	if bad != nil {
@@ -132,7 +133,8 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	}
 	f = t.explain(a.fault)
 	t.callFailed(f, lastCall(took, finished+1))
-	if f.kind == faultFatal { // the result can't be written, so each further call would be wasted
+	// The result can't be written, so any further call would be wasted.
+	if f.kind == faultFatal {
 		var bad *processor.BadRecord
 		if !t.options.GetBatches() {
 			bad = t.failedRecord(f, b, b.next)
@@ -142,8 +144,8 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	return f, nil
 }
 
-// lastCall estimates the time of a request's last call. The calls are not timed one by one, but all
-// others have ended within the window.
+// lastCall estimates the duration of a request's last call. Calls are not timed individually, but all other calls
+// ended within the window.
 func lastCall(request time.Duration, calls int) time.Duration {
 	return max(request/time.Duration(calls), request-window)
 }
@@ -156,7 +158,8 @@ func (t *talk) callFailed(f *fault, took time.Duration) {
 	}
 }
 
-// callsSucceeded reports the last call for the block's next n records, if it was a retry or slow.
+// callsSucceeded handles the successful calls for the block's next n records. It reports the last call if that was
+// a retry or slow.
 func (t *talk) callsSucceeded(b *block, n int, took time.Duration) {
 	switch {
 	case t.retried != nil:
@@ -164,14 +167,15 @@ func (t *talk) callsSucceeded(b *block, n int, took time.Duration) {
 	case took < processor.NotableCall || n == 0:
 	case n == 1 || !t.options.GetBatches():
 		record := &processor.BadRecord{}
-		if record.File, _ = b.place(b.next + n - 1); !t.in.Files || record.File == "" { // a file's content is large
+		// Describe a file by its name only, because its content is large.
+		if record.File, _ = b.place(b.next + n - 1); !t.in.Files || record.File == "" {
 			record = b.brief(b.next + n - 1)
 		}
 		t.attempt.Calls.Item(format.ReportOf(record)).Called(lastCall(took, n), "").Succeeded()
 	}
 }
 
-// setPace sizes later requests. Records that a request doesn't finish are sent again.
+// setPace sets how many records later requests carry. Records that a request doesn't finish must be sent again.
 func (t *talk) setPace(sent, finished int) {
 	switch pace := t.pace.Load(); {
 	case finished < sent:
@@ -181,8 +185,8 @@ func (t *talk) setPace(sent, finished int) {
 	}
 }
 
-// requestAlone is request in a process that has no other call. A crash of a shared process fails
-// all its calls, so only this shows whether a record is the cause.
+// requestAlone is like request, but uses a process that runs no other call. A crash of a shared process fails all
+// of its calls, so only a call that runs alone shows whether its record causes the crash.
 func (t *talk) requestAlone(b *block, end int) (*fault, error) {
 	t.release()
 	select {
@@ -286,13 +290,14 @@ func (t *talk) explain(f *fault) *fault {
 	case faultCrash:
 		f.reason = "its process" + strings.TrimPrefix(f.reason, t.called)
 	}
-	if !t.sharesProcess || f.kind == faultCrash { // otherwise most of the text is from other calls
+	// Attach the printed text only in these cases. Otherwise most of it comes from other calls.
+	if !t.sharesProcess || f.kind == faultCrash {
 		f.printed = t.process.Printed()
 	}
 	return f
 }
 
-// abandon gives up a request. A shared process cancels the call, and any other process ends.
+// abandon gives up on a request. In a shared process it cancels the call. Any other process is stopped.
 func (t *talk) abandon(a *answer) {
 	t.process.forget(a)
 	if !t.sharesProcess {

@@ -17,7 +17,8 @@ import (
 // getter returns the value in a row of an array. The value refers to the array's memory.
 type getter func(row int) value
 
-// valuesOf reads results that are Arrow already, so that build can give them another type.
+// valuesOf converts results that are already in Arrow format back to values, so that build can give them another
+// type.
 func valuesOf(f arrow.Field, column arrow.Array) []*value {
 	get, values, pointers := newGetter(f, column), make([]value, column.Len()), make([]*value, column.Len())
 	for i := range values {
@@ -118,7 +119,7 @@ func strValue(text string) value {
 	return value{kind: kindStr, text: unsafe.Slice(unsafe.StringData(text), len(text))}
 }
 
-// arrayGetter reads nested lists of numbers as arrays. It calls ragged for a row that is none.
+// arrayGetter reads nested lists of numbers as arrays. It calls ragged for a row that isn't a regular array.
 func arrayGetter(column arrow.Array, tensor []int, ragged getter) getter {
 	return func(row int) value {
 		d, ok := denseOf(extent{column, row, row + 1})
@@ -133,7 +134,7 @@ func arrayGetter(column arrow.Array, tensor []int, ragged getter) getter {
 	}
 }
 
-// numbers returns rows that have a dtype, as an array without sizes.
+// numbers returns the extent's rows, which must have a dtype, as an array without a shape.
 func (e extent) numbers() value {
 	v := value{kind: kindArray, dtype: dtypeFor(e.DataType()), array: &ndarray{data: e.bytes()}}
 	if e.NullN() > 0 {
@@ -182,7 +183,7 @@ func scalarGetter(f arrow.Field, column arrow.Array) getter {
 	}
 }
 
-// scalarKinds has the kinds of DuckDB's types that have no dtype. Other values are read as their text.
+// scalarKinds maps the DuckDB types that have no dtype to kinds. Values of other types are read as text.
 var scalarKinds = map[string]kind{"JSON": kindJSON, "UUID": kindUUID, "DATE": kindDate, "TIME": kindTime, "TIME_NS": kindTime, "BLOB": kindBytes}
 
 func scalarKind(f arrow.Field) kind {

@@ -20,7 +20,8 @@ import (
 )
 
 const (
-	// batchRows is the most results of records in a record batch. Their values fit into the CPU's cache.
+	// batchRows is the maximum number of per-record results in one record batch. That many values fit into the
+	// CPU's cache.
 	batchRows = 2048
 	// maxNotes is how many notes a step makes about its results.
 	maxNotes = 40
@@ -49,7 +50,8 @@ func (n *noter) changed(a *processor.Attempt, column, change string) {
 	n.once(a, note.ChangedResult, "column", column, "change", change)
 }
 
-// resultColumn is a column as a function has returned it: values, or an Arrow array. Values have a field without a type.
+// resultColumn is a column as a function returned it: either a list of values or an Arrow array. For a list of
+// values, the field has no type.
 type resultColumn struct {
 	arrow.Field
 	values []*value
@@ -124,7 +126,8 @@ func looksLikeTable(row *value) bool {
 	return !slices.ContainsFunc(itemsOf([]*value{row}, 1, 2), func(v *value) bool { return v.kind&(kindList|kindArray) == 0 })
 }
 
-// writeRows writes dicts as one record batch, or as JSON. One that doesn't fit the declared columns is a bad record.
+// writeRows writes dicts as one record batch, or as JSON. A dict that doesn't fit the declared columns is a bad
+// record.
 func (t *talk) writeRows(rows []value) error {
 	if len(rows) == 0 {
 		return nil
@@ -208,7 +211,8 @@ func (t *talk) writeTable(v *value) error {
 	if rows.differs {
 		return unwritable{errors.New("its columns have different lengths")}
 	}
-	if rows.value == 0 && t.declared != nil { // a table that is made of an empty list has no columns
+	// Skip an empty table, because a table made from an empty list lacks the declared columns.
+	if rows.value == 0 && t.declared != nil {
 		return nil
 	}
 	t.noteNumpyLosses(columns)
@@ -219,7 +223,8 @@ func (t *talk) writeTable(v *value) error {
 	return t.out.WriteRecords(table)
 }
 
-// noteNumpyLosses notes the arrays that may have lost the mask or the zone of a column from which they were computed.
+// noteNumpyLosses emits a note for result arrays that may have lost the mask or the time zone of the input column
+// that they were computed from.
 func (t *talk) noteNumpyLosses(result []resultColumn) {
 	if t.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY || t.given == nil {
 		return
@@ -311,7 +316,8 @@ func arrowColumns(data []byte) (columns []resultColumn, _ error) {
 	return columns, nil
 }
 
-// checkEmptyRows refuses a table that claims far more values than it has bits, as a column of the type Null can.
+// checkEmptyRows refuses a table that claims to have far more values than its data has bits. A column of type Null
+// can do that.
 func checkEmptyRows(table arrow.RecordBatch) error {
 	most, allowed := int(table.NumRows()), maxEmptyRows
 	for _, column := range table.Columns() {
@@ -330,7 +336,8 @@ func countValues(data arrow.ArrayData) (n int) {
 	return max(n, data.Len())
 }
 
-// table converts the columns of a result. Complete means that it must have each declared column that is used.
+// table converts the columns of a result. If complete is set, the result must have every declared column that is
+// used.
 func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.RecordBatch, err error) {
 	if t.declared != nil {
 		return t.declaredTable(result, rows, complete)
@@ -344,7 +351,8 @@ func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.Re
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, int64(rows)), nil
 }
 
-// column converts an undeclared column. It keeps the field of the input's column of that name, if its values fit.
+// column converts an undeclared column. If the input has a column of the same name and the values fit its field,
+// that field is kept.
 func (t *talk) column(c resultColumn) (arrow.Field, arrow.Array, error) {
 	e := exact{tell: func(change string) { t.notes.changed(t.attempt, c.Name, change) }}
 	if t.options.GetBatches() {
@@ -369,7 +377,8 @@ func (t *talk) column(c resultColumn) (arrow.Field, arrow.Array, error) {
 	return field, array.MakeFromData(data), nil
 }
 
-// arrowColumn is column for an Arrow array. Only pandas and Polars change its type unasked.
+// arrowColumn is like column, for an Arrow array. It restores the input's type only for pandas and Polars, which
+// change types on their own.
 func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Field, arrow.Array, error) {
 	isFrame := t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_PANDAS || t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_POLARS
 	if isFrame && given.Type != nil && !sameField(given, c.Field) {
@@ -380,7 +389,7 @@ func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Fi
 	if !format.AnyField(c.Field, isCategory) {
 		return c.Field, c.array, nil
 	}
-	e.tell("has categories, which become their values") // each call may have other ones
+	e.tell("has categories, which become their values") // each call may return different categories
 	field := format.MapField(c.Field, withoutCategories)
 	column, err := format.Cast(t.ctx, c.array, field.Type)
 	return field, column, err

@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// evaluator returns each line, a Python expression, in the column v.
+// evaluator is a module that evaluates each line as a Python expression, and returns the value in the column v.
 const evaluator = `
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal as D

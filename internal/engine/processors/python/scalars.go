@@ -23,7 +23,7 @@ import (
 // encoder appends a value's bytes in an Arrow type, and reports whether the value fits.
 type encoder func(to []byte, v *value) ([]byte, bool)
 
-// texts is build for text and bytes.
+// texts is like build, for text and bytes.
 func (how fit) texts(values []*value, f arrow.Field) arrow.ArrayData {
 	var valid validity
 	values = eachRow(values)
@@ -87,13 +87,14 @@ func isTextOf(mark string, text []byte) bool {
 }
 
 func (how fit) encodeJSON(to []byte, v *value) ([]byte, bool) {
-	if how != fitEqual && v.from != nil { // Polars has dropped the mark
+	// The value is JSON text whose JSON mark Polars dropped.
+	if how != fitEqual && v.from != nil {
 		return append(to, v.text...), json.Valid(v.text)
 	}
 	return v.appendJSON(to), how == fitEqual || v.isJSON()
 }
 
-// isJSON reports whether a value comes back from JSON as it is.
+// isJSON reports whether a value survives a round trip through JSON unchanged.
 func (v *value) isJSON() bool {
 	for i := range v.items {
 		if isKey := v.kind == kindDict && i%2 == 0; !v.items[i].isJSON() || isKey && v.items[i].kind != kindStr {
@@ -106,7 +107,7 @@ func (v *value) isJSON() bool {
 	return v.kind&^(kindBool|kindInt|kindStr|kindList|kindDict) == 0
 }
 
-// numbers is build for values of a fixed width.
+// numbers is like build, for values of a fixed width.
 func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 	var valid validity
 	width, rows := (f.Type.(arrow.FixedWidthDataType).BitWidth()+7)/8, 0
@@ -118,7 +119,8 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 		rows += v.rows()
 	}
 	data, ok := []byte(nil), true
-	if len(values) > 1 { // for one large array, append saves clearing the memory
+	// Don't preallocate for a single large array, because append then avoids clearing the memory.
+	if len(values) > 1 {
 		data = make([]byte, 0, rows*width+8)
 	}
 	add := func(v *value) {
@@ -142,7 +144,7 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 			return nil
 		case v.dtype == own && !slices.Contains(v.array.mask, 1):
 			number = value{kind: v.numberKind(), dtype: own, items: v.items}
-			_, ok = encode(data, &number) // for the zone
+			_, ok = encode(data, &number) // only checks that the time zone fits
 			data, valid.rows = append(data, v.array.data...), valid.rows+v.length()
 		default:
 			for i := 0; i < v.length() && ok; i++ {
@@ -163,7 +165,8 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 	return valid.data(f.Type, nil, data)
 }
 
-// isSecondsInPolars reports whether values have milliseconds in place of a field's seconds, which Polars lacks.
+// isSecondsInPolars reports whether the values are in milliseconds while the field is in seconds. Polars has no
+// unit of seconds.
 func isSecondsInPolars(values, field dtype) bool {
 	return dtypes[values].code == strings.Replace(dtypes[field].code, "[s]", "[ms]", 1)
 }
@@ -262,7 +265,7 @@ func (how fit) decimalEncoder(f arrow.Field, width int) encoder {
 	}
 }
 
-// ticks returns a time in a unit, and whether that is exact.
+// ticks returns a time in the given unit, and reports whether the conversion is exact.
 func (v *value) ticks(unit arrow.TimeUnit) (int64, bool) {
 	tick := int64(unit.Multiplier())
 	n := v.n*(1e9/tick) + int64(v.nanos)/tick
@@ -287,7 +290,8 @@ func (how fit) timeEncoder(t arrow.DataType, width int) encoder {
 	case *arrow.Date64Type:
 		return inUnit(arrow.Millisecond, func(v *value) bool {
 			isMidnight := v.kind == kindNaive && v.n%daySeconds == 0 && v.nanos == 0
-			return v.kind == kindDate || v.from != nil && isMidnight // as Polars has it
+			// Polars represents such a date as a datetime at midnight.
+			return v.kind == kindDate || v.from != nil && isMidnight
 		})
 	case *arrow.Date32Type:
 		return func(to []byte, v *value) ([]byte, bool) {
@@ -303,7 +307,7 @@ func (how fit) timeEncoder(t arrow.DataType, width int) encoder {
 	return nil
 }
 
-// takesInZone reports whether timestamps of a zone take a value.
+// takesInZone reports whether a timestamp field with the given time zone accepts a value.
 func (how fit) takesInZone(v *value, zone string) bool {
 	switch {
 	case zone == "":
@@ -315,7 +319,8 @@ func (how fit) takesInZone(v *value, zone string) bool {
 	return how >= fitBatch && v.kind == kindNaive && isOfNumpy
 }
 
-// offsetOf returns the offset of a zone that is named after it, and otherwise the name.
+// offsetOf returns the UTC offset of a fixed zone such as UTC or Etc/GMT+2. For other zones, it returns the name
+// unchanged.
 func offsetOf(zone string) string {
 	if zone == "UTC" || zone == "Etc/UTC" {
 		return "+00:00"

@@ -45,7 +45,8 @@ func (t *talk) eachBlock(f func(*block) error) error {
 		var b *block
 		select {
 		case b = <-blocks:
-		default: // results must not wait for a slow input
+		// The next block isn't ready. Pass the results on now, so that they don't wait for a slow input.
+		default:
 			if err := t.passOn(); err != nil {
 				return err
 			}
@@ -61,7 +62,7 @@ func (t *talk) eachBlock(f func(*block) error) error {
 	}
 }
 
-// cutter cuts an input into blocks. It runs ahead of the calls, so it counts and skips nothing.
+// cutter cuts an input into blocks. It runs ahead of the calls, so it doesn't count or skip any records itself.
 type cutter struct {
 	*function
 	ctx     context.Context
@@ -69,11 +70,11 @@ type cutter struct {
 	in      processor.Input
 	emit    func(*block) error
 	inputs  []string // the columns that records have in Python; nil for all
-	// unwrapsLines makes a str of a record that has only the column line.
+	// unwrapsLines means that a record whose only column is `line` is passed as a str.
 	unwrapsLines bool
 
 	next     block                  // the notes for the next block
-	badLines []*processor.BadRecord // that the reader has left out, and no block has yet
+	badLines []*processor.BadRecord // lines that the reader rejected, not yet assigned to a block
 }
 
 func (c *cutter) cut() error {
@@ -127,10 +128,11 @@ func (c *cutter) cutRecords() error {
 			return err
 		}
 	}
-	return c.flush(newPickled(nil, format.Rows{}, 0)) // for the bytes of the last part
+	// Flush an empty block, so that the bytes of the last part are counted.
+	return c.flush(newPickled(nil, format.Rows{}, 0))
 }
 
-// isFull reports whether the block must end. A bad record ends it, because that may fail the job.
+// isFull reports whether the block must end. A bad record ends the block, because that record may fail the job.
 func (c *cutter) isFull(p *pickled) bool {
 	return p.len() >= blockRecords || len(p.data)-p.starts[0] >= c.blockBytes || len(c.next.unfit) > 0
 }
@@ -234,8 +236,8 @@ func (c *cutter) flushSpans(s *spans) error {
 	return c.flush(s)
 }
 
-// placeBadLines adds the bad lines before the span's last row to the next block, in which the span
-// starts at the index first.
+// placeBadLines adds to the next block the bad lines that precede the span's last row. The `first` argument is the
+// index at which the span starts in that block.
 func (c *cutter) placeBadLines(part span, first int) {
 	for ; len(c.badLines) > 0; c.badLines = c.badLines[1:] {
 		bad := c.badLines[0]

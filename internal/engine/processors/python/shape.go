@@ -18,9 +18,10 @@ import (
 const (
 	// maxColumns is how many undeclared columns a function may return.
 	maxColumns = 4096
-	// maxFields is how many keys or items make a STRUCT. Larger dicts become maps, and larger tuples lists.
+	// maxFields is the most keys or items that a STRUCT may have. Larger dicts become maps, and larger tuples
+	// become lists.
 	maxFields = 200
-	// maxNesting is how many levels of a column have types. Deeper values become JSON.
+	// maxNesting is how many nesting levels of a column get their own types. Deeper values become JSON.
 	maxNesting = 16
 	// maxDigits is the precision of the widest DECIMAL.
 	maxDigits = 38
@@ -28,7 +29,7 @@ const (
 	doubleDigits = 15
 )
 
-// agreed is a property that all values so far have in common, unless it differs.
+// agreed tracks whether all values so far agree on a property, and holds the property's value if they do.
 type agreed[T comparable] struct {
 	value          T
 	known, differs bool
@@ -38,14 +39,14 @@ func (a *agreed[T]) add(value T) {
 	a.value, a.known, a.differs = value, true, a.differs || a.known && a.value != value
 }
 
-// shape sums up the values of a column, or of a place inside one. It has what is needed to choose one ordinary
-// type for them all, and doesn't depend on their order.
+// shape summarizes the values of a column, or of a nested place in a column. It has the information needed to
+// choose one ordinary type for all of them, and doesn't depend on their order.
 type shape struct {
 	kinds  kind
 	dtypes uint32 // a bit for the dtype of each value
 	from   agreed[*arrow.Field]
 
-	whole, scale int  // the most digits of ints and Decimals before and after the point
+	whole, scale int  // the most digits that ints and Decimals have before and after the point
 	huge         bool // an int exceeds BIGINT
 	long         bool // a number is not exact as a DOUBLE
 	nan          bool // a value is NaN, which has no kind
@@ -53,8 +54,8 @@ type shape struct {
 	far          bool // a time is beyond the range of nanoseconds
 	zone         agreed[string]
 
-	size      agreed[int] // of collections
-	key, item *shape      // of all collections
+	size      agreed[int] // the length of the collections
+	key, item *shape      // the shapes of all collections' keys and items
 	names     []string    // the keys of dicts or the positions of tuples, in the order of their first appearance
 	fields    map[string]*shape
 	unnamed   bool // the keys or positions can't be the fields of a STRUCT
@@ -63,8 +64,9 @@ type shape struct {
 // place says where in a column a value is.
 type place struct {
 	level int
-	// pooled counts the dicts and tuples around the value whose items are observed together. Each item is also
-	// observed by its key, so without maxPooled the work would double with each level.
+	// pooled counts the enclosing dicts and tuples whose items are observed together, as for a map or a list. Each
+	// item is also observed separately under its key, so without the limit maxPooled the work would double with
+	// each level.
 	pooled int
 }
 
@@ -111,7 +113,7 @@ func (s *shape) observe(v *value, at place) {
 
 func areSame(a, b *arrow.Field) bool { return a != nil && b != nil && sameField(*a, *b) }
 
-// observeArray adds the dimensions of an array from sizes on, and its numbers.
+// observeArray adds an array's numbers, and its remaining dimensions, which are given by sizes.
 func (s *shape) observeArray(v *value, sizes []int) {
 	for _, size := range sizes {
 		s.kinds |= kindArray
@@ -122,7 +124,9 @@ func (s *shape) observeArray(v *value, sizes []int) {
 	s.kinds, s.dtypes = s.kinds|v.numberKind(), s.dtypes|1<<v.dtype
 	s.zone.add(v.zone())
 	if v.from == nil || v.dtype.width() < 8 || v.numberKind() == kindFloat {
-		return // the numbers matter only if they are wide, and Unite mixes them with others
+		// Skip the numbers. Their values matter only for 64-bit integers or times that Unite mixes with other
+		// values.
+		return
 	}
 	var number value
 	for i := range len(v.array.data) / 8 {
@@ -142,7 +146,7 @@ func (s *shape) observeItems(v *value, at place) {
 		var name string
 		if v.kind == kindDict {
 			if key.observe(&v.items[i], at); v.items[i].kind == kindNone || v.items[i].isNaN() {
-				s.kinds |= kindJSON // a map has no such key
+				s.kinds |= kindJSON // such a key can't be the key of a map
 			}
 			name, s.unnamed = asString(v.items[i].text), s.unnamed || v.items[i].kind != kindStr
 			i++
@@ -186,7 +190,7 @@ type choice struct {
 	change string // describes how values change in the field; "" if they don't
 }
 
-// scalarTypes are DuckDB's types for sets of kinds, where the values don't matter.
+// scalarTypes maps a set of kinds to a DuckDB type, for the sets in which the actual values don't affect the type.
 var scalarTypes = map[kind]string{
 	kindBool: "BOOLEAN", kindFloat: "DOUBLE", kindDate: "DATE", kindDelta: "INTERVAL", kindUUID: "UUID",
 	kindBytes: "BLOB", kindBytearray: "BLOB", kindBinary: "BLOB",

@@ -23,11 +23,12 @@ type talk struct {
 	in      processor.Input
 	out     processor.Output
 
-	process  *process      // nil if the batch has none at the moment
-	alone    bool          // the next request must not share its process
-	declared *declared     // nil unless the stage declares its columns
-	given    *arrow.Schema // of the records whose results are being written; nil for lines
-	masked   []string      // see block.masked
+	process  *process  // nil if the batch has none at the moment
+	alone    bool      // the next request must not share its process
+	declared *declared // nil unless the stage declares its columns
+	// given is the schema of the records whose results are being written. It is nil for lines.
+	given    *arrow.Schema
+	masked   []string // see block.masked
 	notes    noter
 	held     *spool          // results of finished calls that are not passed on yet
 	merger   *merger         // the output, if the function keeps its records
@@ -68,7 +69,7 @@ func (t *talk) run() error {
 	return t.finishResults()
 }
 
-// callBlock finishes the records of a block, or returns why it can't.
+// callBlock finishes the records of a block, or returns the error that prevents this.
 func (t *talk) callBlock(b *block) error {
 	t.attempt.Calls.Begin()
 	err := t.finish(b, 0)
@@ -96,9 +97,10 @@ func (t *talk) callBlock(b *block) error {
 	return err
 }
 
-// callEmpty calls a function of batches without records, because its result may have columns or a total.
-// But a batch that is sized by time is empty by chance, and many models refuse an empty table. So only
-// the first such batch asks, in case that all are empty, and its call may fail. So may that of a stream.
+// callEmpty calls a batch function with no records, because its result may still have columns or a total. But a
+// batch that is sized by time is empty only by chance, and many models refuse an empty table. So among such
+// batches only the first makes this call, in case all batches are empty, and a failure of the call is ignored. In
+// a stream, a failure is ignored too.
 func (t *talk) callEmpty(b *block) (err error) {
 	switch rules := t.attempt.Calls.Rules(); {
 	case rules.For == 0 && !rules.Endless:
@@ -115,7 +117,7 @@ func (t *talk) mark(b *block) processor.Mark {
 	return processor.Mark{Index: t.finished, File: file, Offset: offset}
 }
 
-// finish counts the block's next n records, and skips the bad records among and right after them.
+// finish counts the block's next n records as read, and skips the bad records among them and right after them.
 func (t *talk) finish(b *block, n int) error {
 	t.attempt.Calls.Repeated(int64(max(0, min(b.repeats-b.next, n))))
 	t.attempt.Read(int64(n), b.bytes(b.next, b.next+n))
@@ -148,7 +150,7 @@ func (t *talk) resume(b *block) error {
 	return err
 }
 
-// callEach calls a function of records for at least one of the block's records before end.
+// callEach calls a per-record function for one or more of the block's records before end.
 func (t *talk) callEach(b *block, end int) error {
 	f, err := t.request(b, end)
 	if f == nil {
@@ -167,7 +169,8 @@ func (t *talk) callEach(b *block, end int) error {
 	return t.settle(b, f)
 }
 
-// callBatch calls a function of batches with the block's records before end. It halves a failed call.
+// callBatch calls a batch function with the block's records before end. If the call fails, it splits the records
+// in half and calls the function for each half.
 func (t *talk) callBatch(b *block, end int) error {
 	f, err := t.request(b, end)
 	if f == nil {
@@ -198,7 +201,8 @@ func (t *talk) callBatch(b *block, end int) error {
 
 // settle handles the failed call of the block's next record: it retries, skips or gives up.
 func (t *talk) settle(b *block, f *fault) error {
-	if t.attempt.Calls.Released(t.finished) { // the process has failed between two calls
+	// The process failed between two calls, and the next record already belongs to another batch.
+	if t.attempt.Calls.Released(t.finished) {
 		return processor.ErrStopped
 	}
 	t.retried = t.attempt.Calls.Item(format.ReportOf(b.bad(b.next, ""))).Called(f.took, f.reason)
@@ -221,8 +225,8 @@ func (t *talk) settle(b *block, f *fault) error {
 	return err
 }
 
-// retry repeats a failed call. It returns the last fault, or nil if a call succeeded. A fault that
-// another call may have caused is never the last one.
+// retry repeats a failed call. It returns the last fault, or nil if a call succeeded. It never ends with a fault
+// that another call may have caused.
 func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 	calls := t.attempt.Calls
 	made, retries := calls.Rules().FirstRetry, calls.Rules().Retries
@@ -253,8 +257,8 @@ func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 // endsAlone reports whether the last retry after a fault needs its own process.
 func (t *talk) endsAlone(f *fault) bool { return f.shared || f.kind == faultCrash && t.sharesProcess }
 
-// mayPostpone reports whether another batch could make the next retry. That batch would know neither the
-// fault, nor that later records have had a call.
+// mayPostpone reports whether another batch could make the next retry. That batch would not know about the fault,
+// or that later records were already called.
 func (t *talk) mayPostpone(b *block, f *fault) bool {
 	return t.retried != nil && !t.endsAlone(f) && b.repeats <= b.next+1
 }
@@ -272,13 +276,14 @@ func (t *talk) pause(length time.Duration) error {
 	}
 }
 
-// logFirst logs the step's first failed call, which was for the records [from, end). A stream runs
-// for months, so it logs each one, except for its probes.
+// logFirst logs the step's first failed call, which was for the records [from, end). A stream runs for months, so
+// it logs every failed call, except for probes.
 func (t *talk) logFirst(f *fault, b *block, from, end int) {
 	if t.attempt.Log == nil || f.kind == faultBad || t.attempt.Calls.Rules().Probes {
 		return
 	}
-	if t.attempt.Calls.Rules().Endless || t.mayRepeat() && !t.logged.Swap(true) { // otherwise the job fails at once
+	// Outside a stream, don't log a call that can't be repeated, because the job then fails immediately.
+	if t.attempt.Calls.Rules().Endless || t.mayRepeat() && !t.logged.Swap(true) {
 		where := ""
 		if end-from == 1 {
 			where = format.Where(b.place(from))

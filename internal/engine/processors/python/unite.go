@@ -18,8 +18,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Unite is the step that gives undeclared results one schema. Columns match by name, and get a type that holds
-// the values of every record batch. It reads its input twice, and a third time if the types of a column differ.
+// Unite is the step that gives undeclared results a single schema. It matches columns by name, and picks types
+// that hold the values of every record batch. It reads its input twice, or three times if a column's type differs
+// between record batches.
 func Unite(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if len(in.Parts) == 0 {
 		return nil
@@ -51,7 +52,7 @@ func NewUniteStep(step *workpb.UniteStep) processor.StepFunc {
 	return Unite
 }
 
-// findSchema writes the united columns, under the names that they have in the input.
+// findSchema writes the united columns, with the names that they have in the input.
 func findSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	all, err := newUnion(a, format.InputRecords(ctx, a, in))
 	if err != nil {
@@ -116,7 +117,8 @@ func eachTable(tables processor.Records, use func(arrow.RecordBatch) error) erro
 	return nil
 }
 
-// unite gives the records for one call one schema. They may lack it if an earlier function has returned them.
+// unite gives the records for one call a single schema. Their schemas may differ if an earlier function returned
+// them.
 func (s *spans) unite() error {
 	differs := func(part span) bool { return !format.SameSchema(part.Schema(), s.schema) }
 	if len(s.all) == 0 || !slices.ContainsFunc(s.all, differs) && isSettled(arrow.Field{Type: arrow.StructOf(s.schema.Fields()...)}) {
@@ -165,13 +167,13 @@ type union struct {
 
 type unitedColumn struct {
 	arrow.Field
-	proven bool   // the field's type comes from a value, and not only from NULLs
-	rows   int64  // that have the column
-	shape  *shape // nil while all values have one settled field
+	proven bool   // the field's type comes from a real value, not only from NULLs
+	rows   int64  // the number of rows that have the column
+	shape  *shape // nil as long as all values have the same settled field
 }
 
-// newUnion finds the schema for tables, and notes how it changes their values. Tables without rows count only if
-// there are no others.
+// newUnion finds a common schema for tables, and emits notes if that schema changes any values. Tables without
+// rows are considered only if all tables are empty.
 func newUnion(a *processor.Attempt, tables processor.Records) (*union, error) {
 	u, empty := &union{index: map[string][]int{}}, &union{index: map[string][]int{}}
 	err := eachTable(tables, func(table arrow.RecordBatch) error {
@@ -249,7 +251,8 @@ func (u *union) add(table arrow.RecordBatch) error {
 	return nil
 }
 
-// present returns a table's column i, and how many rows have it. If absent keys are its only mixture, they become NULL.
+// present returns column i of a table, and the number of rows that have its key. If the column is mixed only
+// because some rows lack the key, present unwraps it, and these rows become NULL.
 func present(table arrow.RecordBatch, i int) (_ arrow.Field, _ arrow.Array, rows int) {
 	field, column := table.Schema().Field(i), table.Column(i)
 	absent := absences(field, column)
@@ -285,7 +288,7 @@ func (u *union) observe(table arrow.RecordBatch) error {
 	return nil
 }
 
-// convert returns a table with rows in the united schema.
+// convert converts a non-empty table to the united schema.
 func (u *union) convert(table arrow.RecordBatch) (arrow.RecordBatch, error) {
 	columns := make([]arrow.Array, u.schema.NumFields())
 	for i := range table.Columns() {
@@ -316,8 +319,8 @@ type heldTables struct {
 	attempt *processor.Attempt
 	parts   []processor.Part // one for each table
 	bytes   int64
-	file    *os.File // the tables after spoolBytes
-	end     int64    // of the file
+	file    *os.File // holds the tables that exceed spoolBytes
+	end     int64    // the file's size
 }
 
 func (h *heldTables) hold(table arrow.RecordBatch) (err error) {

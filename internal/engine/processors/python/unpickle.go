@@ -14,24 +14,24 @@ import (
 // maxDepth is how deep values may be nested; Python's own limit is about the same.
 const maxDepth = 1000
 
-// maxKeyDepth is how deep a key may be nested. In JSON, its escapes double with each dict in it.
+// maxKeyDepth is how deeply a dict key may be nested. In JSON, each dict inside a key doubles the key's escapes.
 const maxKeyDepth = 6
 
 // decoder reads the pickles of plain values, in protocol 5.
 type decoder struct {
-	rest  []byte // of the pickles
+	rest  []byte // the unread part of the pickles
 	stack []value
 	marks []int   // the height of the stack at each mark
 	arena []value // holds the items of the collections
-	named int     // names that no reduction has used
-	empty int     // rows of arrays without numbers
+	named int     // the number of STACK_GLOBAL names that REDUCE hasn't used yet
+	empty int     // the number of rows in arrays that have no numbers
 	// halfPair means that a text of the current pickle has half of a surrogate pair.
 	halfPair bool
 	err      error
 }
 
-// each calls use with the value of each pickle. A copy of the value is valid until the next call of each
-// or of reuse.
+// each calls use with the value of each pickle. A copy of the value stays valid until `each` or reuse is called
+// again.
 func (d *decoder) each(pickles []byte, use func(*value) error) error {
 	*d = decoder{rest: pickles, stack: d.stack[:0], marks: d.marks[:0], arena: d.arena[:0]}
 	for len(d.rest) > 0 && d.err == nil {
@@ -55,7 +55,7 @@ func (d *decoder) each(pickles []byte, use func(*value) error) error {
 // reuse frees the memory of the values so far.
 func (d *decoder) reuse() { d.arena = d.arena[:0] }
 
-// unwritable is a result that has no form outside of Python.
+// unwritable is the error for a result that can't be represented outside Python.
 type unwritable struct{ error }
 
 func (d *decoder) fail(format string, args ...any) {
@@ -64,7 +64,7 @@ func (d *decoder) fail(format string, args ...any) {
 	}
 }
 
-// take takes n bytes of the pickles; zeros if there are too few.
+// take consumes n bytes of the pickles. It returns zeros if too few are left.
 func (d *decoder) take(n uint64) []byte {
 	if n > uint64(len(d.rest)) {
 		d.fail("a pickle ends too early")
@@ -76,7 +76,7 @@ func (d *decoder) take(n uint64) []byte {
 	return taken
 }
 
-// size takes an unsigned number of the given length.
+// size consumes an unsigned number that is the given number of bytes long.
 func (d *decoder) size(bytes uint64) uint64 {
 	var n [8]byte
 	copy(n[:], d.take(bytes))
@@ -222,7 +222,7 @@ func (d *decoder) mark() int {
 	return first
 }
 
-// fill moves the values from first on into the collection below them.
+// fill moves the stack's values, starting at index first, into the collection just below them.
 func (d *decoder) fill(first int, k kind) {
 	if first < 1 || first > len(d.stack) || d.stack[first-1].kind != k || k == kindDict && (len(d.stack)-first)%2 != 0 {
 		d.fail("a type is no value, or a pickle fills no collection")
@@ -256,7 +256,8 @@ func (d *decoder) fill(first int, k kind) {
 // tagPrefix begins the first item of a tuple that stands for another value; see results.py.
 const tagPrefix = "\xff:millrace:"
 
-// tuple replaces the values from first on with a tuple of them, or with the value that they stand for.
+// tuple replaces the stack's values, starting at index first, with a tuple of them. A tagged tuple becomes the
+// value that it stands for.
 func (d *decoder) tuple(first int) {
 	if first < 0 || first+2 > len(d.stack) || !bytes.HasPrefix(d.stack[first].text, []byte(tagPrefix)) {
 		d.wrap(first, kindTuple)
@@ -270,7 +271,7 @@ func (d *decoder) tuple(first int) {
 	d.stack = append(d.stack[:first], v)
 }
 
-// tagged makes a value of its tag and at least one part.
+// tagged builds a value from its tag and one or more parts.
 func (d *decoder) tagged(tag string, parts []value) (v value, ok bool) {
 	text, last := parts[0].text, parts[len(parts)-1]
 	switch tag {
@@ -301,21 +302,22 @@ func (d *decoder) tagged(tag string, parts []value) (v value, ok bool) {
 	return v, ok
 }
 
-// timeOf parses the text of a time, which before and after complete to a date, a time and an offset.
+// timeOf parses the text of a date or time. It adds the prefix `before` and the suffix `after`, so that the text
+// has a date, a time and an offset.
 func timeOf(k kind, before string, text []byte, after string) (_ value, ok bool) {
 	var buffer [64]byte
 	whole := append(append(append(buffer[:0], before...), text...), after...)
 	buffer[len(time.DateOnly)] = 'T'
 	t, err := time.Parse(time.RFC3339, asString(whole))
 	if err != nil {
-		t, err = time.Parse(time.RFC3339+":00", asString(whole)) // old offsets have seconds
+		t, err = time.Parse(time.RFC3339+":00", asString(whole)) // historical offsets have seconds
 	}
 	v := value{kind: k, text: text}
 	v.setTime(t)
 	return v, err == nil
 }
 
-// wrap replaces the values from first on with a collection of them.
+// wrap replaces the stack's values, starting at index first, with a collection of them.
 func (d *decoder) wrap(first int, k kind) {
 	if first < 0 || first > len(d.stack) {
 		d.fail("a pickle makes a tuple of too few values")
@@ -338,8 +340,8 @@ func (v *value) sortSet() {
 	v.n = 1
 }
 
-// reduce replaces a module, a name and their arguments with the one argument, which is
-// plain already.
+// reduce handles REDUCE: it replaces a module, a name and their argument tuple with the single argument, which is
+// already a plain value.
 func (d *decoder) reduce() {
 	n := len(d.stack)
 	if n < 3 || d.stack[n-1].kind != kindTuple || len(d.stack[n-1].items) != 1 {

@@ -36,8 +36,8 @@ const (
 	kindSet
 	kindFrozenset
 	kindDict
-	kindArray  // of numpy
-	kindRows   // an array that stands for all its rows, so that they are converted at once
+	kindArray  // a numpy array
+	kindRows   // an array that stands for all of its rows, so that they are converted together
 	kindAbsent // the value of a key that a record lacks
 	kindJSON   // a value that is known only as JSON text
 	kindArrow  // an Arrow IPC stream
@@ -68,7 +68,8 @@ func (k kind) String() string {
 	return strings.Join(names, ", ")
 }
 
-// standIns describe the values that results.py replaces with others, by their numbers there.
+// standIns describes the values that results.py replaces with other values. It is indexed by the numbers that
+// results.py uses.
 var standIns = []string{
 	2: "has members of an enum, which become their values",
 	3: "has paths, which become text",
@@ -77,19 +78,20 @@ var standIns = []string{
 	6: "has named tuples, which become dicts",
 }
 
-// standsForArray is on a list in place of an array of objects, or of any array if the worker lacks numpy.
+// standsForArray is the standIn of a list that replaces an array of objects, or any array if the worker lacks
+// numpy.
 const standsForArray = 1
 
 // value is a Python value that a function returned.
 type value struct {
 	kind    kind
-	nanos   int32   // of a time, after its seconds
-	depth   uint16  // of nesting
-	dtype   dtype   // of an array, or of a number from one
+	nanos   int32   // a time's fraction of a second
+	depth   uint16  // the nesting depth
+	dtype   dtype   // the dtype of an array, or of a number taken from an array
 	standIn uint8   // an index in standIns, or 0
 	n       int64   // a bool, an int that fits, the bits of a float, the seconds of a time since 1970, or 1 for a sorted set
-	text    []byte  // every other scalar; of an int, nil if it fits n
-	items   []value // of a collection; of a dict, each key and then its value; of a time, its zone
+	text    []byte  // any other scalar; nil for an int that fits n
+	items   []value // a collection's items; a dict's alternating keys and values; or a time's zone
 	array   *ndarray
 	from    *arrow.Field // the settled field from which the value was read, or nil
 }
@@ -144,7 +146,8 @@ func (v *value) float() float64 { return math.Float64frombits(uint64(v.n)) }
 // appendJSON appends the value as JSON. Numbers keep all their digits. NaN and infinity become null.
 func (v *value) appendJSON(b []byte) []byte { return v.appendText(b, false) }
 
-// appendText is appendJSON, but with nonFinite it writes NaN and Infinity, as package reader reads them.
+// appendText is like appendJSON, but if nonFinite is set, it writes NaN and Infinity in the form that package
+// reader accepts.
 func (v *value) appendText(b []byte, nonFinite bool) []byte {
 	switch {
 	case v.kind == kindNone, v.kind == kindAbsent:
@@ -221,8 +224,8 @@ func (v *value) plainText() []byte {
 	return text
 }
 
-// digits returns how many digits an int or a Decimal has before and after its point, in a text
-// such as -1.50 or 1E+5. One of the two may be negative.
+// digits returns how many digits an int or a Decimal has before and after the point. For a text such as 1E+5, one
+// of the two counts may be negative.
 func (v *value) digits() (whole, scale int) {
 	digits, scale := v.unscaled()
 	return len(digits) - scale, scale

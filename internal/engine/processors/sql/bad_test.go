@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// badCase is text with bad records, told by what follows `<<` in their lines.
+// badCase is a test case with a text that contains bad records.
 type badCase struct {
 	name  string
 	lines []string // a line that begins with "!" is bad; the mark is removed
@@ -65,9 +65,8 @@ var badJSON = []badCase{
 func TestBadCSV(t *testing.T)  { testBad(t, badCSV, pb.Format_FORMAT_CSV) }
 func TestBadJSON(t *testing.T) { testBad(t, badJSON, pb.Format_FORMAT_JSON) }
 
-// testBad runs each case twice: over the text with its bad records, which must
-// all be told with their places, and over the text without them, which must
-// have the same answer.
+// testBad runs each case twice. The first run reads the text with its bad records, which must all be reported with
+// their places. The second run reads the text without them, and must give the same answer.
 func testBad(t *testing.T, cases []badCase, format pb.Format) {
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
@@ -99,7 +98,8 @@ func testBad(t *testing.T, cases []badCase, format pb.Format) {
 	}
 }
 
-// Values in columns that the query does not read make no record bad, however often it reads the rest.
+// Errors in columns that the query does not read are ignored, even if the query reads the other columns several
+// times.
 func TestBadWhereItIsRead(t *testing.T) {
 	of := columns("a BIGINT", "b BIGINT", "c BIGINT")
 	for text, in := range map[string]processor.Input{
@@ -117,8 +117,8 @@ func TestBadWhereItIsRead(t *testing.T) {
 	}
 }
 
-// A member that lacks in an object within another makes no record bad, and one of another type does,
-// also where some names differ in case alone.
+// A missing member of a nested object doesn't make a record bad, but a member of the wrong type does. This also
+// holds if some names differ only in case.
 func TestBadWithinObjects(t *testing.T) {
 	const list = `{"a":1,"A":2,"n":{"v":1,"w":2}}|{"a":3,"n":{"v":"x"}}|{"a":4,"n":{"w":1.5}}|{"a":5}|`
 	of := columns("a BIGINT", "A_1 BIGINT", "n STRUCT(v BIGINT, w DOUBLE)")
@@ -155,7 +155,8 @@ func TestBadLine(t *testing.T) {
 	}
 }
 
-// A bad record far into a file has its place, and several threads keep the order of the others.
+// A bad record far into a file is reported with its place, and the other records keep their order with several
+// threads.
 func TestBadFarIn(t *testing.T) {
 	var text strings.Builder
 	const rows, at = 300_000, 299_990
@@ -186,7 +187,7 @@ func TestBadFarIn(t *testing.T) {
 	checkBad(t, a.bad, []int64{int64(offset)}, []string{"BIGINT"})
 }
 
-// A long record is no bad one, also beside one that is.
+// A long record is not bad, even next to a bad record.
 func TestBadBesideLong(t *testing.T) {
 	a := newAttempt(t)
 	a.allowed = 5
@@ -199,13 +200,13 @@ func TestBadBesideLong(t *testing.T) {
 	}
 }
 
-// A query that does not look at a column does not care what is in it.
+// Errors in a column that the query doesn't use are ignored.
 func TestBadColumnUnused(t *testing.T) {
 	rows, err := runQuery(t, newAttempt(t), "SELECT s FROM batch", csvInput(columns("s VARCHAR", "n BIGINT"), textPart("f", 0, "a,x\nb,1\n")))
 	wantRows(t, rows, err, "a", "b")
 }
 
-// A failure of the query on what a record holds is for the data to mend, and names none.
+// If the query fails on a record's value, the failure is blamed on the data, but names no record.
 func TestQueryFailsOnData(t *testing.T) {
 	a := newAttempt(t)
 	a.allowed = 10
@@ -219,7 +220,7 @@ func TestQueryFailsOnData(t *testing.T) {
 	}
 }
 
-// Random text with bad records has the answer of its good ones.
+// A random text with bad records gives the same answer as its good records alone.
 func TestBadRandom(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	good := []string{"a,1\n", "\"x\ny\",2\n", "\"q\"\"q\",3\n", ",\n", "b,4\r\n", "5\" pipe,5\n", "x\ry,1\n", "\n"}
@@ -251,7 +252,7 @@ func TestBadRandom(t *testing.T) {
 	}
 }
 
-// Files with other headers are matched by name.
+// The columns of files with different headers are matched by name.
 func TestFilesThatDiffer(t *testing.T) {
 	a, b, c := textPart("a", 0, "1,x\n?,y\n"), textPart("b", 0, "z,2\n"), textPart("c", 0, "3\n4,4\n")
 	a.Fields, b.Fields, c.Fields = []string{"n", "s"}, []string{"S", "n"}, []string{"n"}
@@ -259,12 +260,12 @@ func TestFilesThatDiffer(t *testing.T) {
 	at.allowed = 2
 	rows, err := runQuery(t, at, "SELECT n, s FROM batch", csvInput(columns("n BIGINT", "s VARCHAR"), a, b, c))
 	wantRows(t, rows, err, "1|x", "2|z", "3|(null)")
-	if len(at.bad) != 2 || at.records != 5 { // the bad ones count
+	if len(at.bad) != 2 || at.records != 5 { // bad records count as read
 		t.Errorf("%d records, bad ones: %v", at.records, at.bad)
 	}
 }
 
-// Of JSON lines those that were cut off somewhere are bad, and no others.
+// JSON lines that were cut off are bad, and all other lines are good.
 func TestBadJSONRandom(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
 	good := []string{`{"n":1,"s":"x","d":{"e":[1,2]},"t":"2026-01-02 03:04:05"}`, `{"n":null}`, `{"s":"\u00fc"}`, `{ "n" : 4 }`, `{}`}

@@ -18,8 +18,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Engine holds the DuckDB instances of a worker. They pass from stage to stage and from job to
-// job, since starting one takes longer than a small query. It is safe for use by several goroutines.
+// Engine holds the DuckDB instances of a worker. Instances are reused across stages and jobs, because starting one
+// takes longer than a small query. It is safe for concurrent use.
 type Engine struct {
 	opts     Options
 	excerpts excerpt.Disk
@@ -27,11 +27,11 @@ type Engine struct {
 	sharedMemory, sharedDisk budget
 
 	lock     sync.Mutex
-	planners []*Planner  // that are idle
-	idle     []*instance // the one used last at the end
+	planners []*Planner  // idle planners
+	idle     []*instance // idle instances, most recently used last
 	inUse    int
-	most     int // in use at one time
-	steps    int // that are open
+	most     int // the most instances in use at one time
+	steps    int // the number of open steps
 	rest     *time.Timer
 }
 
@@ -46,7 +46,7 @@ func NewEngine(o Options) *Engine {
 	}
 }
 
-// Warm starts an instance in the background, unless the engine has one for batches.
+// Warm starts an instance in the background, unless the engine already has an instance for batches.
 func (e *Engine) Warm() {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -66,8 +66,8 @@ func (e *Engine) Planner() (*Planner, error) {
 	return newPlanner(e.opts, e)
 }
 
-// Step returns the step for a query over the table `batch`. Its Run may be called from several
-// goroutines. Uploaded returns the job's uploads, and may be nil.
+// Step returns the step for a query over the table `batch`. The step's Run may be called from several goroutines.
+// The uploaded function returns the job's uploads, and may be nil.
 func (e *Engine) Step(step *workpb.SqlStep, uploaded func(context.Context) *uploads.Files) processor.Step {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -80,8 +80,8 @@ func (e *Engine) Step(step *workpb.SqlStep, uploaded func(context.Context) *uplo
 	return &query{step: step, sql: text, uploads: uploaded, engine: e, shared: shared, excerpts: e.excerpts.Folder()}
 }
 
-// Close frees what the engine keeps. No planner and no step may be open. It waits only for the instances
-// that have files, since the process usually exits next.
+// Close frees the engine's resources. All planners and steps must be closed first. Close waits only for the
+// instances that have files, because the process usually exits right afterwards.
 func (e *Engine) Close() (err error) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -112,7 +112,8 @@ func (e *Engine) takePlanner() (p *Planner) {
 	return p
 }
 
-// keepPlanner keeps a planner without tables. It closes its instance if there are enough.
+// keepPlanner keeps a planner for reuse. The planner must have no tables. If enough planners are idle already,
+// keepPlanner closes its instance instead.
 func (e *Engine) keepPlanner(p *Planner) error {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -163,7 +164,8 @@ func (e *Engine) take(k kind, a *processor.Attempt) (*instance, error) {
 		}
 	}
 	if found < 0 || len(e.idle) < e.opts.Idle && !e.idle[found].ready(k) {
-		if a.Threads > 1 { // the attempt may use all the worker's memory
+		// Close the idle instances, because the attempt may use all of the worker's memory.
+		if a.Threads > 1 {
 			return nil, e.closeIdle()
 		}
 		return nil, nil
@@ -174,8 +176,8 @@ func (e *Engine) take(k kind, a *processor.Attempt) (*instance, error) {
 	return i, nil
 }
 
-// put ends the use of an instance, which is nil if it was closed. It may close the one that was idle
-// longest.
+// put returns an instance to the engine after use. The instance is nil if it was closed. put may close the
+// instance that has been idle longest.
 func (e *Engine) put(i *instance) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -188,12 +190,13 @@ func (e *Engine) put(i *instance) {
 	}
 }
 
-// closeStep notes that a step is closed, and frees its tables. After the last step, instances that have
-// spilled are closed at once. The others wait for the next job for restAfter.
+// closeStep records that a step is closed, and frees its tables. After the last step, instances that have spilled
+// are closed immediately. The other instances are kept for restAfter, in case another job arrives.
 func (e *Engine) closeStep() error {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if e.steps--; e.steps == 0 && e.opts.Idle > 0 { // a stream's own engine serves no other job
+	// This engine belongs to one stream and serves no other job, so close all instances now.
+	if e.steps--; e.steps == 0 && e.opts.Idle > 0 {
 		return e.closeIdle()
 	}
 	var err error
@@ -210,7 +213,7 @@ func (e *Engine) closeStep() error {
 	return err
 }
 
-// restAfter is how long instances are kept without a step.
+// restAfter is how long instances are kept while no step is open.
 const restAfter = 5 * time.Second
 
 // sleep closes the idle instances, unless a step has opened since.
@@ -218,7 +221,7 @@ func (e *Engine) sleep() {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	if e.steps == 0 {
-		_ = e.closeIdle() // temporary files that stay go with the worker's folder
+		_ = e.closeIdle() // leftover temporary files are removed with the worker's folder
 	}
 }
 

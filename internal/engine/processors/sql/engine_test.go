@@ -59,7 +59,7 @@ func TestPlannerLeavesItsInstance(t *testing.T) {
 	}
 }
 
-// A job whose own statements have run leaves its instance to nobody.
+// If a job has run its own statements, no other job reuses its instance.
 func TestTracesOfJobs(t *testing.T) {
 	e := newEngine(t)
 	marks := e.Step(&workpb.SqlStep{Before: []string{"CREATE OR REPLACE TEMP MACRO secret() AS 42"}, Query: "SELECT secret() FROM batch"}, nil)
@@ -70,7 +70,7 @@ func TestTracesOfJobs(t *testing.T) {
 	runStep(t, reads, "b", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n")), "0")
 }
 
-// Instances go from stage to stage, from one sort of input to another, and from job to job.
+// Instances are reused across stages, kinds of input, and jobs.
 func TestInstancesAreOfOneJob(t *testing.T) {
 	e := newEngine(t)
 	text := e.Step(&workpb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)

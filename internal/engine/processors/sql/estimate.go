@@ -30,8 +30,8 @@ func expandedBytes(in processor.Input) (total int64) {
 	return total
 }
 
-// estimatedRows estimates the number of an input's records; 0 if nothing is known, as after another step.
-// DuckDB chooses by it the order of joins, and the side that it builds a hash table of.
+// estimatedRows estimates the number of records in an input. It returns 0 if nothing is known, as for the output
+// of another step. DuckDB uses the estimate to order joins and to choose the build side of a hash join.
 func estimatedRows(in processor.Input) (rows int64) {
 	for _, part := range in.Parts {
 		rows += part.Rows + max(part.ToRow-part.FromRow, 0)
@@ -48,8 +48,9 @@ func estimatedRows(in processor.Input) (rows int64) {
 	return (expandedBytes(in) + rowBytes - 1) / rowBytes
 }
 
-// batchRows returns the number of rows that DuckDB should expect of `batch`; 0 if it doesn't matter. A batch
-// that only looks up values in small files counts as large. It then passes through the joins in source order.
+// batchRows returns the number of rows that DuckDB should expect in `batch`, or 0 if it doesn't matter. A batch
+// that only looks up values in small files is reported as large, so that its rows pass through the joins in source
+// order.
 func (r *run) batchRows() int64 {
 	tables := r.q.step.GetTables()
 	switch rows := estimatedRows(r.in); {

@@ -16,11 +16,11 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// SortAlias names the table in the query with which the planner sorts records by key. The user didn't
-// write that query, so an error calls it a sort.
+// SortAlias is the table alias in the query that the planner generates to sort records by key. The user didn't
+// write that query, so error messages refer to it as a sort.
 const SortAlias = "__sort_input"
 
-// failure gives an error its class.
+// failure converts an error to a failure of the right class.
 func (r *run) failure(ctx context.Context, err error) error {
 	if _, ok := errors.AsType[*processor.Failure](err); ok || err == nil {
 		return err
@@ -38,7 +38,8 @@ func (r *run) failure(ctx context.Context, err error) error {
 	message := strings.TrimSpace(err.Error())
 	switch kind {
 	case duckdb.KindMemory:
-		message, _, _ = strings.Cut(message, "\n") // DuckDB goes on to suggest settings that a job can't change
+		// Keep only the first line. The rest suggests settings that a job can't change.
+		message, _, _ = strings.Cut(message, "\n")
 		what := "the query"
 		if strings.Contains(r.q.sql, SortAlias) {
 			what = "the sort for the reducers or for --partition-by"
@@ -67,8 +68,8 @@ var uncastText = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(?:Could not convert string|field format:|out of range:|Could not parse string) ['"](.{1,60}?)['"](?: to | according |, expected|$)`)
 })
 
-// withAdvice adds to a failed cast the CSV flags that would have read its text. Records from an
-// earlier stage may come from CSV too.
+// withAdvice extends the message about a failed cast with the CSV flags that would have parsed the text. It also
+// applies to records from an earlier stage, which may come from CSV too.
 func (r *run) withAdvice(message string) string {
 	fromCSV := r.in.Format == pb.Format_FORMAT_CSV || r.in.Format == pb.Format_FORMAT_ARROW || len(r.q.step.GetTables()) > 0
 	first, _, _ := strings.Cut(message, "\n")

@@ -27,8 +27,8 @@ func ReadsForms(step *workpb.SqlStep) bool {
 	return slices.ContainsFunc(tablesOf(step), func(t *workpb.Table) bool { return format.HasForms(t.GetColumns()) })
 }
 
-// WithForms returns a step's result, with the form of each column that the query only passes on. It returns the
-// result unchanged, and false, if DuckDB's plan doesn't show them.
+// WithForms returns a step's result columns, adding the form of each column that the query only passes on. If
+// DuckDB's plan doesn't reveal the forms, it returns the columns unchanged, and false.
 func (p *Planner) WithForms(ctx context.Context, step *workpb.SqlStep) ([]*workpb.Column, bool) {
 	plan, err := p.bind(ctx, step, func() {})
 	if err != nil {
@@ -46,7 +46,7 @@ func (p *Planner) WithForms(ctx context.Context, step *workpb.SqlStep) ([]*workp
 	return result, true
 }
 
-// bind returns the plan of a step's query. It calls meanwhile when the query's tables exist.
+// bind returns the bound plan of a step's query. It calls the function `meanwhile` while the query's tables exist.
 func (p *Planner) bind(ctx context.Context, step *workpb.SqlStep, meanwhile func()) (*bound.Plan, error) {
 	setup := []string{"BEGIN"}
 	for n, t := range tablesOf(step) {
@@ -57,7 +57,8 @@ func (p *Planner) bind(ctx context.Context, step *workpb.SqlStep, meanwhile func
 		setup = append(setup, fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TEMP VIEW %[1]s AS FROM %s t(%s)",
 			duckdb.QuoteName(t.GetName()), bound.StandIn(n, values), strings.Join(names, ", ")))
 	}
-	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	// Don't let cancellation interrupt these statements, because the next job reuses this instance.
+	uninterrupted := context.WithoutCancel(ctx)
 	var rows [][]string
 	err := p.Exec(uninterrupted, strings.Join(append(setup, "CREATE TEMP VIEW IF NOT EXISTS input AS FROM batch"), ";"))
 	if err == nil {
@@ -78,7 +79,7 @@ func (r *run) planner() (*Planner, error) {
 	return newPlanner(r.q.engine.opts, r.q.engine)
 }
 
-// typedColumns returns the columns of records that the planner hasn't known.
+// typedColumns returns the columns of records whose schema was unknown to the planner.
 func typedColumns(schema *arrow.Schema) []*workpb.Column {
 	columns := columnsOf(schema)
 	for i, c := range columns {
@@ -87,7 +88,8 @@ func typedColumns(schema *arrow.Schema) []*workpb.Column {
 	return columns
 }
 
-// described is a query over one input, as the first batch with its columns has found it.
+// described caches the description of a query for one set of input columns. The first batch with these columns
+// fills it in.
 type described struct {
 	input  []*workpb.Column
 	query  string
@@ -113,20 +115,21 @@ func (r *run) describe(ctx context.Context, i *instance) (query string, result [
 	if query, result = exported(step.Query, step.Result), step.Result; ReadsForms(step) {
 		result, err = r.withForms(ctx, step)
 	}
-	if err == nil && r.q.step.GetRowByRow() { // the columns of another query may depend on its values
+	// Cache only for a row-by-row query. The columns of other queries may depend on the input's values.
+	if err == nil && r.q.step.GetRowByRow() {
 		r.q.described.Store(&described{step.Columns, query, result})
 	}
 	return query, result, err
 }
 
-// passesPlaceholder reports whether an answer begins with the placeholder, and has columns of its own.
+// passesPlaceholder reports whether an answer begins with the placeholder column, and has other columns too.
 func (r *run) passesPlaceholder(result []*workpb.Column) bool {
 	hasOwn := slices.ContainsFunc(r.q.step.GetTables(), func(t *workpb.Table) bool { return format.Find(t.GetColumns(), "json") != nil })
 	begins := len(result) > 1 && proto.Equal(result[0], placeholder)
 	return begins && !hasOwn && slices.Contains(r.found, placeholder)
 }
 
-// withForms is Planner.WithForms for a result that is known only now.
+// withForms is like Planner.WithForms, for a result whose columns are known only at run time.
 func (r *run) withForms(ctx context.Context, step *workpb.SqlStep) ([]*workpb.Column, error) {
 	p, err := r.planner()
 	if err != nil {

@@ -54,7 +54,7 @@ func (c *collector) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// attempt is an attempt that notes what it is told.
+// attempt is an attempt that records what the step reports.
 type attempt struct {
 	processor.Attempt
 	lock           sync.Mutex
@@ -86,18 +86,18 @@ func newAttempt(t *testing.T) *attempt {
 	return a
 }
 
-// newStep makes a step of a query with instances of its own.
+// newStep makes a step for a query, with its own DuckDB instances.
 func newStep(s *workpb.SqlStep, o Options) (processor.Step, error) {
 	return NewEngine(o).Step(s, nil), nil
 }
 
-// runQuery runs a query over one batch by a step of its own.
+// runQuery runs a query over one batch, in a new step.
 func runQuery(t *testing.T, a *attempt, query string, in processor.Input) ([]string, error) {
 	t.Helper()
 	return runSQL(t, a, &workpb.SqlStep{Query: query, Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}, in)
 }
 
-// runSQL is runQuery for a step that reads files anywhere.
+// runSQL is like runQuery, for a step that may read files anywhere.
 func runSQL(t *testing.T, a *attempt, s *workpb.SqlStep, in processor.Input) ([]string, error) {
 	t.Helper()
 	step, err := newStep(s, Options{TempDir: t.TempDir()})
@@ -111,17 +111,17 @@ func runSQL(t *testing.T, a *attempt, s *workpb.SqlStep, in processor.Input) ([]
 	return out.rows, err
 }
 
-// csvInput is CSV of parts.
+// csvInput returns a CSV input with the given parts.
 func csvInput(cols []*workpb.Column, parts ...processor.Part) processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, MaxRecordBytes: 1 << 20, Parts: parts}
 }
 
-// jsonInput is JSON lines of parts.
+// jsonInput returns a JSON lines input with the given parts.
 func jsonInput(cols []*workpb.Column, parts ...processor.Part) processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_JSON, Columns: cols, MaxRecordBytes: 1 << 20, Parts: parts}
 }
 
-// linesInput is text lines of parts.
+// linesInput returns an input of text lines with the given parts.
 func linesInput(parts ...processor.Part) processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_LINES, MaxRecordBytes: 1 << 20, Parts: parts}
 }

@@ -18,10 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// kind is what a batch needs of an instance beside its size.
+// kind describes what a batch needs from an instance, apart from its size.
 type kind struct {
-	folders []string    // in which DuckDB reads Parquet files
-	files   changeTimes // that it reads there
+	folders []string    // the folders in which DuckDB may read Parquet files
+	files   changeTimes // the Parquet files that DuckDB reads
 	stream  string      // the view over the batch's stream; empty if there is none
 	tracked bool        // DuckDB measures the query's progress
 }
@@ -29,27 +29,30 @@ type kind struct {
 // maxFooters is the number of Parquet files whose metadata an instance may keep.
 const maxFooters = 256
 
-// racyAge is the age up to which a file can change again and keep its ctime. The coarsest timestamps, those of
-// FAT, have steps of 2 seconds. The rest is for a file server whose clock is behind.
+// racyAge is the age below which a file could change again without getting a new ctime. The coarsest timestamps,
+// those of FAT, have a resolution of 2 seconds. The rest of the margin allows for a file server whose clock is
+// behind.
 const racyAge = 10 * time.Second
 
-// changeTimes has the ctime of files, by path. Unlike the modification time, `cp -p` can't preserve it.
+// changeTimes maps file paths to their ctime. Unlike the modification time, the ctime can't be preserved by `cp
+// -p`.
 type changeTimes map[string]int64
 
 // add adds the files of a Parquet input.
 func (c changeTimes) add(in processor.Input) {
 	for _, part := range in.Parts {
 		var stat unix.Stat_t
-		if part.Object != nil { // its excerpts are always new
+		// A remote file's excerpts are always new files, so mark it as not cacheable.
+		if part.Object != nil {
 			c[part.Name] = math.MaxInt64
-		} else if path, err := realPath(part); err == nil && unix.Stat(path, &stat) == nil { // otherwise the query fails
+		} else if path, err := realPath(part); err == nil && unix.Stat(path, &stat) == nil { // on error, the query fails anyway
 			c[path] = stat.Ctim.Nano()
 		}
 	}
 }
 
-// cacheable reports whether an instance may keep the files' metadata: they are few, and any later change
-// gives them another ctime.
+// cacheable reports whether an instance may cache the files' metadata. There must be few files, and each must be
+// old enough that any later change gives it a new ctime.
 func (c changeTimes) cacheable() bool {
 	settled := time.Now().Add(-racyAge).UnixNano()
 	for _, changed := range c {
@@ -60,7 +63,8 @@ func (c changeTimes) cacheable() bool {
 	return len(c) <= maxFooters
 }
 
-// folders returns the folders of a job's files: that of its uploads, or else the data roots.
+// folders returns the folders that hold a job's files: the folder of its uploads if it has any, and otherwise the
+// data roots.
 func (e *Engine) folders(uploads string) []string {
 	if uploads != "" {
 		return []string{uploads}
@@ -68,8 +72,9 @@ func (e *Engine) folders(uploads string) []string {
 	return e.opts.Roots.Folders()
 }
 
-// aloneMemory is how many bytes an attempt with several threads leaves to the rest of the process, up
-// to a quarter of its memory. Such an attempt may have all the worker's memory.
+// aloneMemory is how many bytes an attempt with several threads leaves for the rest of the process, at most a
+// quarter of the attempt's memory. The reserve is needed because such an attempt may be given all of the worker's
+// memory.
 const aloneMemory = 128 << 20
 
 // instanceFolder returns a new path for the files of one instance; "" without a TempDir.
@@ -85,28 +90,29 @@ func (o Options) instanceFolder() (string, error) {
 type instance struct {
 	db      *duckdb.DB
 	options duckdb.Options
-	memory  int64  // of the attempts that it serves
-	job     string // that has used it last
-	// dirty means that no other job may use the instance: its job has run statements of its own, or
-	// it can read that job's uploads.
+	memory  int64  // the memory of the attempts that the instance serves
+	job     string // the job that used the instance last
+	// dirty means that no other job may use the instance, because its job has run its own statements, or because
+	// the instance can read that job's uploads.
 	dirty   bool
 	tables  map[string]loadedTable // by lowercase name
-	footers changeTimes            // of the files whose metadata DuckDB may have kept
+	footers changeTimes            // the files whose metadata DuckDB may have cached
 	now     int64                  // the time at which its clocks are frozen; 0 if they run
 
 	batchIs string        // the kind of `batch`: VIEW, TABLE, or empty if there is none
 	view    string        // the query by which `batch` reads a stream; empty if it reads none
-	schema  *arrow.Schema // of that stream
+	schema  *arrow.Schema // the schema of that stream
 }
 
 // loadedTable describes a table that an instance keeps between batches.
 type loadedTable struct {
 	version, columns string
 	user             *query // the last step that has read it
-	reloads          bool   // it comes from the files of a stream's table
+	reloads          bool   // the table is one of a stream's, and is loaded from files
 }
 
-// freezeClocks makes the instance's clocks show a time. It is 0 for a query that reads no clock.
+// freezeClocks freezes the instance's clock functions at the time `now`, which is 0 for a query that reads no
+// clock.
 func (i *instance) freezeClocks(ctx context.Context, now int64) error {
 	if now == 0 || now == i.now {
 		return nil
@@ -136,7 +142,7 @@ func (i *instance) unloadClosed() (err error) {
 	return err
 }
 
-// serves reports whether the instance can run a batch. It must hold no trace of another job.
+// serves reports whether the instance can run a batch. The instance must hold no traces of another job.
 func (i *instance) serves(k kind, a *processor.Attempt) bool {
 	if k.tracked && !i.options.Progress {
 		return false
@@ -145,7 +151,8 @@ func (i *instance) serves(k kind, a *processor.Attempt) bool {
 		i.options.Threads == a.Threads && i.memory == a.MemoryBytes && includes(i.options.AllowedFolders, k.folders) && i.mayRead(k.files)
 }
 
-// mayRead reports whether the instance has no stale metadata of some Parquet files, and may keep theirs.
+// mayRead reports whether the instance may read the given Parquet files. It must have no stale metadata for them,
+// and if it caches metadata, theirs must be cacheable.
 func (i *instance) mayRead(files changeTimes) bool {
 	count := len(i.footers)
 	for path, now := range files {
@@ -168,7 +175,8 @@ func (i *instance) ready(k kind) bool { return k.stream != "" && i.view == k.str
 // define makes the table `batch` the view of a query.
 func (i *instance) define(ctx context.Context, query string) error {
 	err := i.create(ctx, "VIEW", "AS "+query)
-	if kind, _ := duckdb.KindOf(err); kind == duckdb.KindData { // of a file: no record was read
+	// No record was read yet, so the error is about a file. Don't report it as bad data.
+	if kind, _ := duckdb.KindOf(err); kind == duckdb.KindData {
 		return &duckdb.Error{Kind: duckdb.KindQuery, Message: err.Error()}
 	}
 	return err
@@ -195,7 +203,8 @@ func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll
 // open returns a new instance of a kind.
 func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
 	s := duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, Progress: k.tracked}
-	s.KeepFooters = k.files.cacheable() && e.opts.Idle == 0 // a stream's instance must outlive a change of its tables
+	// A stream's instance caches no footers, because it must stay usable when the stream's tables change.
+	s.KeepFooters = k.files.cacheable() && e.opts.Idle == 0
 	if a.Threads > 1 {
 		s.MemoryBytes -= min(a.MemoryBytes/4, aloneMemory)
 	}

@@ -32,15 +32,16 @@ func (r *run) resolve(ctx context.Context, in processor.Input) (processor.Input,
 	return in, reads.Wait()
 }
 
-// confusesDuckDB reports whether only the own reader can read one of a table's files.
+// confusesDuckDB reports whether a table has a file that only Millrace's own reader can read.
 func confusesDuckDB(in processor.Input) bool {
 	return slices.ContainsFunc(in.Parts, func(p processor.Part) bool { return p.Lake != nil && p.Lake.Mapping.NeedsOwnReader })
 }
 
-// maxBits is the length of the longest string of bits that DuckDB can index.
+// maxBits is the length of the longest bit string that DuckDB can index.
 const maxBits = math.MaxInt32
 
-// readsTogether reports whether one scan can read a file after some others. Bits is the sum of their bitsOf.
+// readsTogether reports whether the file `next` can join the scan that ends with the file `last`. The bits
+// argument is the sum of bitsOf for the scan's files so far.
 func readsTogether(last, next processor.Part, bits int64) bool {
 	if !last.Whole || !next.Whole {
 		return false
@@ -48,7 +49,7 @@ func readsTogether(last, next processor.Part, bits int64) bool {
 	return last.Lake == nil || last.Lake.Mapping == next.Lake.Mapping && bits+bitsOf(next) <= maxBits
 }
 
-// bitsOf returns the most bits that notDeleted needs for a part.
+// bitsOf returns the maximum number of bits that notDeleted needs for a part.
 func bitsOf(p processor.Part) int64 {
 	if p.Lake == nil || p.Lake.Deleted.IsEmpty() {
 		return 0
@@ -56,13 +57,14 @@ func bitsOf(p processor.Part) int64 {
 	return p.ToRow - p.FromRow
 }
 
-// ofFile returns an expression that picks one of some values by the number of a row's file.
+// ofFile returns an expression that picks one of the values by the number of the row's file.
 func ofFile(values []string, file string) string {
 	return fmt.Sprintf("([%s])[%s]", strings.Join(values, ", "), file)
 }
 
-// notDeleted returns a condition that the remaining rows of some parts pass; "" if none is deleted. It tests one
-// string of bits, which has a range for each part: from its first deleted row to its last.
+// notDeleted returns a condition that is true for the rows of the parts that are not deleted, or "" if no row is
+// deleted. The condition tests one bit string, which has a range for each part, from the part's first deleted row
+// to its last.
 func notDeleted(parts []processor.Part, file string) string {
 	var bits []byte
 	var firsts, lasts, shifts []string
@@ -91,7 +93,8 @@ func notDeleted(parts []processor.Part, file string) string {
 		rowNumber, ofFile(firsts, file), ofFile(lasts, file), base64.StdEncoding.EncodeToString(bits), ofFile(shifts, file))
 }
 
-// lakeValue returns an expression for a table's column in files with one mapping. It needs a cast to the column's type.
+// lakeValue returns an expression for a table's column in files that share one mapping. The caller must cast it to
+// the column's type.
 func lakeValue(parts []processor.Part, column, file string) string {
 	m := parts[0].Lake.Mapping.Column(column)
 	if _, inLog := parts[0].Lake.Values[m.Name]; !inLog {
@@ -106,19 +109,20 @@ func lakeValue(parts []processor.Part, column, file string) string {
 	return ofFile(values, file)
 }
 
-// fromEpoch makes each type of timestamp from another. Unlike a cast, it ignores the job's time zone: Spark's
-// instants are often stored without one.
+// fromEpoch has an expression for each timestamp type that converts any other timestamp to it. Unlike a cast, it
+// ignores the job's time zone, because Spark often stores instants without a zone.
 var fromEpoch = map[string]string{
 	reader.TimestampTZ: "make_timestamptz(epoch_us(%s))", "TIMESTAMP": "make_timestamp(epoch_us(%s))", "TIMESTAMP_NS": "make_timestamp_ns(epoch_ns(%s))",
 }
 
-// mappedValue returns an expression that gives a stored value the names of the table's field, at every depth.
-// DuckDB's option `schema` matches field IDs only for whole columns.
+// mappedValue returns an expression that renames the fields of a stored value to the table's names, at every
+// depth. DuckDB's option `schema` can't do that, because it matches field IDs only for whole columns.
 func mappedValue(m processor.Match, value string) string {
 	member := func(of, name string) string {
 		return fmt.Sprintf("struct_extract(%s, %s)", of, duckdb.QuoteString(name))
 	}
-	const element = `"element/"` // an inner lambda needs no outer element
+	// Nested lambdas can share this name, because an inner lambda never needs the outer element.
+	const element = `"element/"`
 	switch {
 	case m.IsMissing():
 		return fmt.Sprintf("CAST(NULL AS %s)", m.Type)
@@ -135,7 +139,8 @@ func mappedValue(m processor.Match, value string) string {
 			members = append(members, duckdb.QuoteName(child.Name)+" := "+mappedValue(child, member(value, child.StoredName)))
 		}
 		return fmt.Sprintf("CASE WHEN %s IS NOT NULL THEN struct_pack(%s) END", value, strings.Join(members, ", "))
-	case fromEpoch[m.Type] != "": // DuckDB folds the condition, and can then skip row groups by the column
+	// DuckDB folds the constant typeof test. If the types match, it can then skip row groups by this column.
+	case fromEpoch[m.Type] != "":
 		return fmt.Sprintf("CASE WHEN typeof(%s) = '%s' THEN CAST(%[1]s AS %[2]s) ELSE %s END", value, m.Type, fmt.Sprintf(fromEpoch[m.Type], value))
 	case m.StoredType == "BLOB" && m.Type == "VARCHAR": // a cast would escape bytes
 		return "decode(" + value + ")"
@@ -145,15 +150,16 @@ func mappedValue(m processor.Match, value string) string {
 	return value
 }
 
-// isStoredAsIs reports whether a file has a field with the table's names and types.
+// isStoredAsIs reports whether a file stores a field with the same names and types as the table.
 func isStoredAsIs(m processor.Match) bool {
 	if m.Kind == "" {
-		return m.StoredType == m.Type && fromEpoch[m.Type] == "" // Arrow and DuckDB disagree about the zones of old files
+		// Timestamps never count, because Arrow and DuckDB disagree about their time zones in old files.
+		return m.StoredType == m.Type && fromEpoch[m.Type] == ""
 	}
 	for i, child := range m.Children {
 		if child.Index != i || m.Kind == "STRUCT" && child.StoredName != child.Name || !isStoredAsIs(child) {
 			return false
 		}
 	}
-	return true // a cast drops the members behind them
+	return true // a cast drops any extra members at the end
 }

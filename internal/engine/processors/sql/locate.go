@@ -14,12 +14,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// locate finds the first record over which the query has failed, and returns a failure that names
-// it. The coordinator then cuts the batch around that record in one step. If no single record
-// fails, as with a sum that overflows, locate returns err.
+// locate finds the first record on which the query fails, and returns a failure that names it. The coordinator can
+// then cut the batch around that record in one step. If no single record fails, as with a sum that overflows,
+// locate returns err.
 func (r *run) locate(ctx context.Context, err error) error {
 	failure, _ := errors.AsType[*processor.Failure](err)
-	piped := func(p processor.Part) bool { return p.Name == "" } // can't be read again
+	// A part without a name comes from a pipe, and can't be read again.
+	piped := func(p processor.Part) bool { return p.Name == "" }
 	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA || !r.a.Divisible || slices.ContainsFunc(r.in.Parts, piped) {
 		return err
 	}
@@ -39,12 +40,12 @@ func (r *run) locate(ctx context.Context, err error) error {
 // search runs a query over parts of its input, and discards the output.
 type search struct {
 	*run
-	request *format.Request // of the failed run; nil unless the input is text
+	request *format.Request // how the failed run read its text; nil unless the input is text
 	found   *processor.Failure
 }
 
-// narrow reduces an input with remote Parquet files to its first row that fails. It reads the batch's excerpts,
-// whereas scan fetches all columns.
+// narrow bisects an input with remote Parquet files down to its first failing row. It reads the batch's excerpts,
+// whereas scan would fetch all columns.
 func (s *search) narrow(ctx context.Context) {
 	parts := s.in.Parts
 	defer func() { s.in.Parts = parts }()
@@ -63,7 +64,7 @@ func (s *search) narrow(ctx context.Context) {
 	}
 }
 
-// scan runs the query over one Arrow batch after the other, and bisects the first that fails.
+// scan runs the query over one Arrow batch at a time, and bisects the first batch that fails.
 func (s *search) scan(ctx context.Context, i *instance) error {
 	for batch, err := range s.batches(ctx) {
 		if err != nil {
@@ -79,7 +80,7 @@ func (s *search) scan(ctx context.Context, i *instance) error {
 	return nil
 }
 
-// bisect finds the first row of a failed batch that fails alone.
+// bisect finds the first row of a failed batch that fails on its own.
 func (s *search) bisect(ctx context.Context, i *instance, batch arrow.RecordBatch) error {
 	from, to := int64(0), batch.NumRows()
 	for to-from > 1 {

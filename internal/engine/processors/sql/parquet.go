@@ -58,10 +58,11 @@ func (r *run) parquet(ctx context.Context) error {
 	return err
 }
 
-// trackedRows is the size from which a batch gets an instance that measures its progress.
+// trackedRows is the number of rows at which a batch gets an instance that measures its progress.
 const trackedRows = 100_000
 
-// isWorthTracking reports whether the batch needs DuckDB's progress. Its rows are counted only at its end.
+// isWorthTracking reports whether the batch needs DuckDB's progress estimate, because its rows are counted only
+// when it ends.
 func (r *run) isWorthTracking() bool {
 	rows := int64(0)
 	for _, part := range r.in.Parts {
@@ -85,8 +86,9 @@ func hasWideDecimals(in processor.Input, wanted []*workpb.Column) bool {
 // rowNumber is DuckDB's name for the number of a row in its file.
 const rowNumber = "file_row_number"
 
-// parquetQuery returns a query for the rows of all parts, in source order. Neighbouring whole files
-// are read as one list. Rows is 0 unless the input is joined. DuckDB expects that many of an input whose files are split.
+// parquetQuery returns a query for the rows of all parts, in source order. Neighbouring whole files are read as
+// one list. The rows argument is 0 unless the input is joined. If the input's files are split, it is the row count
+// that DuckDB should expect.
 func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (string, error) {
 	var selects, paths []string
 	bits := int64(0)
@@ -95,7 +97,8 @@ func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (str
 		if err != nil {
 			return "", err
 		}
-		if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") { // DuckDB's patterns take \ for /
+		// DuckDB's glob patterns treat \ as /.
+		if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") {
 			return "", processor.Fatal("SQL can't read %s, whose path has both a backslash and one of * ? [: rename it", part.Name)
 		}
 		if paths, bits = append(paths, path), bits+bitsOf(part); i+1 == len(in.Parts) || !readsTogether(part, in.Parts[i+1], bits) {
@@ -107,7 +110,8 @@ func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (str
 
 // realPath returns the path by which DuckDB reads a file.
 func realPath(part processor.Part) (string, error) {
-	if err := part.Check(); err != nil || part.Path == nil { // DuckDB would block on a pipe
+	// Check the file first, because DuckDB would block if it were a pipe.
+	if err := part.Check(); err != nil || part.Path == nil {
 		return part.Name, err
 	}
 	return part.Path()
@@ -116,16 +120,17 @@ func realPath(part processor.Part) (string, error) {
 // filterSelectivity is the share of a file's rows that DuckDB expects to pass a filter, whatever its range.
 const filterSelectivity = 0.2
 
-// maxSurveyed limits the files of a joined table whose footers DuckDB reads before it plans, which it does only
-// with union_by_name. It then knows the range of a batch's keys, and leaves other rows out of its hash tables.
+// maxSurveyed limits how many files of a joined table DuckDB surveys: with union_by_name, it reads their footers
+// before planning. It then knows the range of a batch's keys, and leaves other rows out of its hash tables.
 const maxSurveyed = 64
 
 // selectFiles returns a query for whole files, or for one part of a file. Most writers leave NaN out of their
 // statistics, and DuckDB would skip such rows without can_have_nan.
 func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema, conditions []string
-	options, file := "hive_partitioning = false, can_have_nan = true", "CAST(file_index AS BIGINT) + 1" // the number of a row's file
-	if format.Find(in.Columns, "file_index") != nil {                                                   // the files' column hides DuckDB's
+	// file is an expression for the number of a row's file.
+	options, file := "hive_partitioning = false, can_have_nan = true", "CAST(file_index AS BIGINT) + 1"
+	if format.Find(in.Columns, "file_index") != nil { // the files' column hides DuckDB's
 		name := reader.Distinct(append(format.NamesOf(in.Columns), "filename"))[len(in.Columns)]
 		options += ", filename = " + duckdb.QuoteString(name)
 		file = fmt.Sprintf("list_position(%s, %s)", duckdb.QuoteStrings(paths), duckdb.QuoteName(name))
@@ -177,9 +182,9 @@ func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor
 	return query
 }
 
-// unrounded returns an expression for a DOUBLE column that fails where a 64-bit integer may have
-// been rounded. Floats has, for each file, the columns that need no check. File is an expression for
-// the number of a row's file.
+// unrounded returns an expression for a DOUBLE column that raises an error if a 64-bit integer may have been
+// rounded. For each file, floats lists the columns that need no check. The file argument is an expression for the
+// number of a row's file.
 func unrounded(name string, floats [][]string, file string) string {
 	column, isFloat := duckdb.QuoteName(name), make([]string, len(floats))
 	for i, names := range floats {
@@ -191,12 +196,13 @@ func unrounded(name string, floats [][]string, file string) string {
 		column, ofFile(isFloat, file), duckdb.QuoteString(message))
 }
 
-// fromPath reports whether a column is filename or a folder's column, which the files don't hold.
+// fromPath reports whether a column's values come from the file's path rather than its content: `filename`, or a
+// column from a folder name.
 func fromPath(in processor.Input, c *workpb.Column) bool {
 	return len(in.Columns) > 0 && format.Find(in.Columns, c.GetName()) == nil
 }
 
-// PathValue returns a part's value of filename or of a folder's column, as a SQL literal.
+// PathValue returns a part's value for `filename`, or for a column from a folder name, as a SQL literal.
 func PathValue(part processor.Part, column string) string {
 	if value, ok := format.PlaceValue(part, column); ok {
 		return duckdb.QuoteString(value)
@@ -204,7 +210,7 @@ func PathValue(part processor.Part, column string) string {
 	return "NULL"
 }
 
-// pathList returns a SQL list of files, in which no path is a pattern.
+// pathList returns a SQL list of paths, escaped so that DuckDB doesn't treat them as patterns.
 func pathList(paths []string) string {
 	escaped := make([]string, len(paths))
 	for i, path := range paths {

@@ -47,7 +47,7 @@ func parquetPart(t *testing.T, path string) processor.Part {
 	return part
 }
 
-// rowsOf is a part of a file's part.
+// rowsOf returns the rows [from, to) of a part, as a new part.
 func rowsOf(part processor.Part, from, to int64) processor.Part {
 	part.Whole, part.FromRow, part.ToRow = false, from, to
 	return part
@@ -85,7 +85,7 @@ func TestParquet(t *testing.T) {
 	wantRows(t, rows, err, "4097", "4098", "10000")
 }
 
-// Each file's values are cast to the plan's type, whatever lies beside it.
+// Each file's values are cast to the plan's type, regardless of the other files in the batch.
 func TestMixedParquet(t *testing.T) {
 	dir := t.TempDir()
 	part := func(name, query string) processor.Part {
@@ -111,7 +111,7 @@ func TestMixedParquet(t *testing.T) {
 	wantRows(t, rows, err, "1.5|(null)|[1.0, 2.0]|ä")
 }
 
-// A path is no pattern, and the column filename has it as it was given.
+// A path is not treated as a pattern, and the column `filename` shows it as it was given.
 func TestParquetFilename(t *testing.T) {
 	dir := t.TempDir()
 	var parts []processor.Part
@@ -129,7 +129,7 @@ func TestParquetFilename(t *testing.T) {
 	}
 }
 
-// A folder's value takes the place of the file's own.
+// A value from a folder name replaces the value of the file's own column.
 func TestParquetInFolders(t *testing.T) {
 	dir := t.TempDir()
 	var parts []processor.Part
@@ -150,7 +150,8 @@ func TestParquetInFolders(t *testing.T) {
 	if got := fmt.Sprint(rows); err != nil || got != "[[x in x]]" {
 		t.Errorf("%v, %v", got, err)
 	}
-	for own, want := range map[string]string{"": "01", "day VARCHAR": "own"} { // which the plan names where folders are no columns
+	// The plan names the file's own column only if folder names aren't columns.
+	for own, want := range map[string]string{"": "01", "day VARCHAR": "own"} {
 		in := parquetInput(columns("n BIGINT", own), parts[0])
 		days, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: "SELECT day FROM batch", Columns: columns("n BIGINT", "day VARCHAR")}, in)
 		wantRows(t, days, err, want)
@@ -199,7 +200,7 @@ func TestDescribeParquet(t *testing.T) {
 	}
 }
 
-// DuckDB would skip the file's row by the statistics in the footer that it has kept.
+// With a stale cached footer, DuckDB would skip the file's row because of the old statistics.
 func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 	folder, e := t.TempDir(), newEngine(t)
 	path, written := filepath.Join(folder, "a.parquet"), filepath.Join(folder, "written.parquet")
@@ -217,7 +218,7 @@ func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 	}
 }
 
-// A file system with coarse timestamps may give a new file's next change the same ctime.
+// On a file system with coarse timestamps, a new file may change again and keep the same ctime.
 func TestFootersAreKeptOnlyOfOldFiles(t *testing.T) {
 	e, a := newEngine(t), &newAttempt(t).Attempt
 	old, racy := changeTimes{"a": 1}, changeTimes{"a": 1, "b": time.Now().Add(time.Hour).UnixNano()}

@@ -17,8 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// DuckDB reads the parts that a batch is cut into when it has failed, each record in one
-// of them.
+// When a failed batch is cut into parts, DuckDB reads each record in exactly one of them.
 func TestHalvesAreTheWhole(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	dir := t.TempDir()

@@ -18,7 +18,7 @@ type placedBatch struct {
 	spans []span
 }
 
-// span is some rows of a text reader's batch, or of a Parquet file.
+// span is a range of rows in a text reader's batch, or in a Parquet file.
 type span struct {
 	batch    processor.Placed
 	from, to int
@@ -41,7 +41,7 @@ type placeQueue struct {
 	spans []span
 }
 
-// addRows queues the places of the parts that know their rows.
+// addRows queues the places of the parts whose row ranges are known.
 func (q *placeQueue) addRows(parts []processor.Part) {
 	for _, p := range parts {
 		q.spans = append(q.spans, span{format.Rows{File: p.Name, First: p.FromRow}, 0, int(max(p.ToRow-p.FromRow, 0))})

@@ -20,8 +20,8 @@ import (
 // not even in the data roots. Its own methods return failures of class FATAL.
 type Planner struct {
 	*duckdb.DB
-	folder string   // the only one that it may read; it exists during DescribeParquet
-	engine *Engine  // that keeps it for the next job; nil for none
+	folder string   // the only folder that the planner may read; exists during DescribeParquet
+	engine *Engine  // keeps the planner for the next job; may be nil
 	drops  []string // the statements that remove its tables
 }
 
@@ -49,12 +49,14 @@ func (p *Planner) Close() error {
 	return p.engine.keepPlanner(p)
 }
 
-// RowsAt is Rows with clocks that show a time, in microseconds since 1970. It is 0 if the query reads none.
+// RowsAt is like Rows, but freezes the clock functions at `now`, in microseconds since 1970. Pass 0 if the query
+// reads no clock.
 func (p *Planner) RowsAt(ctx context.Context, now int64, query string) ([][]string, error) {
 	if now == 0 {
 		return p.Rows(ctx, query)
 	}
-	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	// Don't let cancellation interrupt these statements, because the next job reuses this instance.
+	uninterrupted := context.WithoutCancel(ctx)
 	var rows [][]string
 	err := p.Exec(uninterrupted, "BEGIN; "+duckdb.FreezeClocks(now))
 	if err == nil {
@@ -63,7 +65,7 @@ func (p *Planner) RowsAt(ctx context.Context, now int64, query string) ([][]stri
 	return rows, errors.Join(err, p.Exec(uninterrupted, "ROLLBACK"))
 }
 
-// NoType is the type of a column without a value.
+// NoType is the type of a column that has only NULLs.
 const NoType = `"NULL"`
 
 // Unite matches the columns of several tables by name, and finds types for all their values, as UNION
@@ -88,7 +90,7 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*workpb.Column) ([]*work
 	return columns, nil
 }
 
-// CheckTexts fails for a text that doesn't fit a column's type, or that a cast would round.
+// CheckTexts returns an error if one of the texts doesn't fit the column's type, or would be rounded by the cast.
 func (p *Planner) CheckTexts(ctx context.Context, c *workpb.Column, texts []string) error {
 	_, err := p.Rows(ctx, fmt.Sprintf("SELECT count(%s) FROM unnest(CAST(%s AS VARCHAR[])) texts(v)", checked("v", c), duckdb.QuoteStrings(texts)))
 	return err

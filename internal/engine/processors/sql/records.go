@@ -48,8 +48,8 @@ func (r *run) parts(ctx context.Context) processor.Records {
 	}
 }
 
-// checkNames refuses rows whose names differ from the first batch's. A stream matches columns by their
-// position, and compares only their types.
+// checkNames refuses a batch whose column names differ from those of the first batch. The check is needed because
+// a stream matches columns by position, and compares only their types.
 func checkNames(first *arrow.Schema, batch arrow.RecordBatch) error {
 	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), sameNames) {
 		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it", first.Fields(), schema.Fields())
@@ -57,7 +57,7 @@ func checkNames(first *arrow.Schema, batch arrow.RecordBatch) error {
 	return nil
 }
 
-// sameNames compares the names of two fields and of the STRUCT fields in them, in any case.
+// sameNames compares the names of two fields and of their nested STRUCT fields, ignoring case.
 func sameNames(a, b arrow.Field) bool {
 	return sqlname.Equal(a.Name, b.Name) && slices.EqualFunc(structFields(a.Type), structFields(b.Type), sameNames)
 }
@@ -75,7 +75,8 @@ func structFields(t arrow.DataType) []arrow.Field {
 	return nil
 }
 
-// withPathColumns adds filename and folders' columns to a part's records. The caller releases the result.
+// withPathColumns adds `filename` and the columns from folder names to a part's records. The caller must release
+// the result.
 func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*workpb.Column) arrow.RecordBatch {
 	if len(added) == 0 {
 		batch.Retain()
@@ -118,13 +119,15 @@ func (r *run) records(ctx context.Context) error {
 		columns = columnsOf(stream.Schema())
 	}
 	err = r.overStream(ctx, stream, newView(columns, stream.Schema()))
-	if err != nil && isEmpty && strings.Contains(err.Error(), "Binder Error") { // only rows would show the columns and their types
+	// The query didn't bind, but without rows the real columns and types are unknown. Treat the input as empty.
+	if err != nil && isEmpty && strings.Contains(err.Error(), "Binder Error") {
 		return r.empty(ctx)
 	}
 	return err
 }
 
-// noteNanoseconds names the columns that lose digits. The planner can't do so for a function's results.
+// noteNanoseconds emits a note about the columns that lose their nanoseconds. The planner can't do that for a
+// function's results.
 func (r *run) noteNanoseconds(schema *arrow.Schema) {
 	for _, f := range schema.Fields() {
 		isRead := len(r.columns) == 0 || format.Find(r.columns, f.Name) != nil
@@ -134,7 +137,8 @@ func (r *run) noteNanoseconds(schema *arrow.Schema) {
 	}
 }
 
-// rowsFirst leaves out the empty batches. If there are no others, it calls onEmpty, and then yields one.
+// rowsFirst filters out empty batches. If all batches are empty, it calls onEmpty, and then yields one empty
+// batch.
 func rowsFirst(records processor.Records, onEmpty func()) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		var schema *arrow.Schema
@@ -159,14 +163,15 @@ func rowsFirst(records processor.Records, onEmpty func()) processor.Records {
 func (r *run) overStream(ctx context.Context, stream *duckdb.Stream, v view) error {
 	err := r.with(ctx, kind{stream: v.sql()}, func(i *instance) error { return r.stream(ctx, i, v, stream) })
 	stream.Close()
-	if err != nil && stream.Err() != nil && ctx.Err() == nil && stream.Err() != context.Canceled { // else it ended because the query had failed
+	// Prefer the stream's error, unless the stream was only cancelled because the query had failed.
+	if err != nil && stream.Err() != nil && ctx.Err() == nil && stream.Err() != context.Canceled {
 		return stream.Err()
 	}
 	return err
 }
 
-// stream attaches the stream as the table `batch` and runs the query. A stream can be read only
-// once, so it is stored first for a query that reads it more often.
+// stream attaches the stream as the table `batch`, and runs the query. A stream can be read only once, so it is
+// stored first if the query reads it more than once.
 func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.Stream) error {
 	stream.Rows = r.batchRows()
 	if err := i.db.Attach(stream); err != nil {
@@ -190,7 +195,7 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 	return r.overTable(ctx, i, "AS "+v.without(r.q.step.GetUnread()).sql())
 }
 
-// exported returns a query that casts its answer to the types in which Arrow keeps its values.
+// exported returns a query that casts the answer to types in which Arrow preserves its values.
 func exported(query string, result []*workpb.Column) string {
 	inner, items, casts := make([]string, len(result)), make([]string, len(result)), false
 	for i, c := range result {
@@ -207,7 +212,7 @@ func exported(query string, result []*workpb.Column) string {
 	return fmt.Sprintf("SELECT %s FROM (%s\n) AS answer(%s)", strings.Join(items, ", "), query, strings.Join(inner, ", "))
 }
 
-// columnsOf returns the columns of a query's records. Only those with a mark have a type.
+// columnsOf returns the columns of a query's records. Only columns whose field has a mark get a type.
 func columnsOf(schema *arrow.Schema) []*workpb.Column {
 	var columns []*workpb.Column
 	for i, name := range format.Distinct(schema) {

@@ -78,7 +78,7 @@ func TestArrowParts(t *testing.T) {
 	}
 }
 
-// What a query has made keeps its type in the next one, also where Arrow has none like it.
+// A query's columns keep their types in the next query, even if Arrow has no equivalent type.
 func TestTypesFromQueryToQuery(t *testing.T) {
 	in := processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{queryPart(t, "SELECT -5::HUGEINT AS n, 7::DECIMAL(38, 0) AS d")}}
 	rows, err := runQuery(t, newAttempt(t), "SELECT typeof(n), (n // 7)::VARCHAR, typeof(d) FROM batch", in)

@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// AllColumnsCounter counts the batches that have fetched whole row groups, because DuckDB has read a column that
-// the plan doesn't select. It should never appear.
+// AllColumnsCounter counts the batches that fetched whole row groups because DuckDB read a column that the plan
+// didn't select. This should never happen.
 const AllColumnsCounter = "batches that fetched all columns"
 
 func isRemote(in processor.Input) bool {
@@ -45,7 +45,7 @@ func (r *run) withExcerpts(ctx context.Context) error {
 	return err
 }
 
-// selection returns what the query needs of a table; nil for all of it.
+// selection returns the part of a table that the query needs, or nil if it needs the whole table.
 func (r *run) selection(table string) *workpb.Selection {
 	for _, s := range r.q.step.GetSelections() {
 		if s.GetTable() == table && !r.q.fetchesAll.Load() {
@@ -80,8 +80,8 @@ func (r *run) allow(k *kind, in processor.Input) error {
 	return err
 }
 
-// unionOf appends the rows of some queries. DuckDB reads the first column of a union even if a query needs
-// none, so that column is a constant.
+// unionOf returns the UNION ALL of the queries. It adds a constant first column, because DuckDB reads the first
+// column of a union even if a query needs no column.
 func unionOf(selects []string, columns []*workpb.Column) string {
 	switch len(selects) {
 	case 0:
@@ -96,18 +96,21 @@ func unionOf(selects []string, columns []*workpb.Column) string {
 	return fmt.Sprintf("SELECT * EXCLUDE (%s) FROM (%s)", constant, strings.Join(selects, " UNION ALL "))
 }
 
-// dataOptimizers would change a plan because the planner's tables are empty, or add scans to it.
+// dataOptimizers are the optimizers that must be disabled for planning. They would change a plan because the
+// planner's tables are empty, or add scans to it.
 const dataOptimizers = "statistics_propagation, late_materialization, join_filter_pushdown, row_group_pruner"
 
-// Optimized returns the optimized plan of a checked query as JSON. The plan holds for any content of its tables.
+// Optimized returns the optimized plan of a checked query as JSON. The plan is valid for any content of its
+// tables.
 //
-// DuckDB refuses to write a plan in which an optimizer has left stale types. So there are several ways to ask,
-// of which the first is closest to the plan that will run.
+// DuckDB refuses to serialize a plan in which an optimizer has left stale types. So Optimized tries several
+// variants, starting with the one that is closest to the plan that will run.
 func (p *Planner) Optimized(ctx context.Context, step *workpb.SqlStep) (plan string, err error) {
 	query := strings.TrimRight(step.GetQuery(), "; \t\r\n")
 	for _, way := range []struct{ without, query string }{
 		{"column_lifetime", query},
-		{"column_lifetime", "FROM (" + query + "\n) QUALIFY row_number() OVER (ORDER BY random()) <= 2"}, // its optimizer renews the types
+		// The optimizer for this QUALIFY recomputes the plan's types.
+		{"column_lifetime", "FROM (" + query + "\n) QUALIFY row_number() OVER (ORDER BY random()) <= 2"},
 		{"column_lifetime, build_side_probe_side", query},
 	} {
 		if plan, err = p.optimizedWithout(ctx, way.without, way.query, step); !strings.HasPrefix(plan, `{"error":true`) {
@@ -120,14 +123,15 @@ func (p *Planner) Optimized(ctx context.Context, step *workpb.SqlStep) (plan str
 func (p *Planner) optimizedWithout(ctx context.Context, optimizers, query string, step *workpb.SqlStep) (string, error) {
 	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s, %s';", dataOptimizers, optimizers)
 	for _, t := range tablesOf(step) {
-		// A batch reads views, of which DuckDB sometimes scans more columns than of a table.
+		// Use a view, as a batch does. DuckDB sometimes scans more columns through a view than from a table.
 		setup += fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TABLE memory.main.%[1]s (%s); CREATE TEMP VIEW %[1]s AS FROM memory.main.%[1]s;",
 			duckdb.QuoteName(t.GetName()), duckdb.ColumnList(t.GetColumns()))
 	}
 	if now := clockOf(step); now != 0 {
 		setup += duckdb.FreezeClocks(now)
 	}
-	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	// Don't let cancellation interrupt these statements, because the next job reuses this instance.
+	uninterrupted := context.WithoutCancel(ctx)
 	var rows [][]string
 	err := p.Exec(uninterrupted, setup)
 	if err == nil {

@@ -22,20 +22,22 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// A query with SqlStep.row_by_row runs once for each record batch of a Python function. DuckDB gets only the columns
-// that the query names. Each other column has a stand-in: a STRUCT whose one member names the column, and holds the
-// row's number. So large values are not converted, and no type changes.
+// A query with SqlStep.row_by_row runs once for each record batch from a Python function. DuckDB gets only the
+// columns that the query names. Every other column is replaced by a stand-in: a STRUCT with one member, whose name
+// identifies the column and whose value is the row number. This way, large values are not converted, and no types
+// change.
 
-// standInName is the format of that member's name.
+// standInName is the format of the name of a stand-in's member.
 const standInName = "__column_%d"
 
-// spareName names a column that keeps a query from having none.
+// spareName is the name of an extra column, which ensures that the query has at least one column.
 const spareName = "__spare"
 
 // rowByRow runs the query over each record batch.
 func (r *run) rowByRow(ctx context.Context) error {
 	out, records := &restorer{Output: r.out}, format.InputRecords(ctx, r.a, r.in)
-	if isStored := len(r.in.Parts) > 1 || len(r.in.Parts) == 1 && r.in.Parts[0].Bytes > 0; isStored { // the next record of a pipe may take long
+	// Join record batches only for stored input. With a pipe, the next record may take a long time to arrive.
+	if isStored := len(r.in.Parts) > 1 || len(r.in.Parts) == 1 && r.in.Parts[0].Bytes > 0; isStored {
 		records = exchange.Joined(records)
 	}
 	for batch, err := range records {
@@ -50,11 +52,12 @@ func (r *run) rowByRow(ctx context.Context) error {
 	return nil
 }
 
-// nullTypes are the types that a column without values gets, in the order in which they are tried. Some functions,
-// such as year, refuse the type Null.
+// nullTypes are the types to try, in order, for a column that has no values. Several are needed because some
+// functions, such as year, refuse the type Null.
 var nullTypes = []arrow.DataType{arrow.Null, &arrow.TimestampType{Unit: arrow.Microsecond}, arrow.ListOf(arrow.Null)}
 
-// maxGuessed is how many columns without values are tried with all combinations of nullTypes. Further ones get the first.
+// maxGuessed is the number of all-NULL columns for which every combination of nullTypes is tried. Any further such
+// columns get the first type.
 const maxGuessed = 4
 
 // overBatch runs the query over a record batch, in which a missing column is NULL.
@@ -72,7 +75,8 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 	for try, tries := 0, 1; try < tries; {
 		before := guessed
 		tries, guessed = 1, nil
-		complete := r.withNulls(settled, func(name string) arrow.DataType { // each column's type is one digit of try
+		// The number `try` encodes a combination of nullTypes, with one digit for each column.
+		complete := r.withNulls(settled, func(name string) arrow.DataType {
 			if guessed = append(guessed, name); len(guessed) > maxGuessed {
 				return nullTypes[0]
 			}
@@ -80,7 +84,9 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 			tries *= len(nullTypes)
 			return nullTypes[digit]
 		})
-		if try > 0 && !slices.Equal(guessed, before) { // a column was missing, or another batch has shown its type
+		// Start over if the list of guessed columns has changed: a column was missing, or another batch has
+		// revealed its type.
+		if try > 0 && !slices.Equal(guessed, before) {
 			complete.Release()
 			try = 0
 			continue
@@ -119,14 +125,14 @@ func (r *run) report(batch arrow.RecordBatch, out *restorer, hasRows bool) {
 	for i, f := range batch.Schema().Fields() {
 		if name := sqlname.Fold(f.Name); slices.Contains(r.q.step.GetNames(), name) {
 			read[name] = sightedType(f, batch.Column(i))
-		} else if strings.Contains(sqlname.Fold(r.q.sql), strings.ReplaceAll(name, `"`, `""`)) { // as in EXCLUDE
+		} else if strings.Contains(sqlname.Fold(r.q.sql), strings.ReplaceAll(name, `"`, `""`)) { // mentioned but not read, as in EXCLUDE
 			read[name] = note.OnlyNulls
 		}
 	}
 	var hidden []string
 	for i, column := range out.input.Columns() {
 		name := sqlname.Fold(out.input.ColumnName(i))
-		mayBeAdded := column.NullN() == column.Len() // by an earlier query
+		mayBeAdded := column.NullN() == column.Len() // an earlier query may have added it as NULLs
 		if !hasRows && !mayBeAdded && len(hidden) < maxHidden {
 			hidden = append(hidden, name)
 		}
@@ -137,7 +143,7 @@ func (r *run) report(batch arrow.RecordBatch, out *restorer, hasRows bool) {
 
 var arraySize = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`\[\d+\]`) })
 
-// sightedType returns a column's type, without the differences that change no answer.
+// sightedType returns a column's type, normalized to remove differences that can't change an answer.
 func sightedType(f arrow.Field, column arrow.Array) string {
 	if !hasValues(column) {
 		return note.OnlyNulls
@@ -145,7 +151,7 @@ func sightedType(f arrow.Field, column arrow.Array) string {
 	return fmt.Sprintf("%.200s", arraySize().ReplaceAllString(strings.ReplaceAll(format.FieldType(f), "INTEGER", "BIGINT"), "[]"))
 }
 
-// hasValues reports whether a column has more than NULLs, and lists of them.
+// hasValues reports whether a column contains anything other than NULLs and lists of NULLs.
 func hasValues(column arrow.Array) bool {
 	if list, ok := column.(*array.List); ok && list.NullN() < list.Len() {
 		column = list.ListValues()
@@ -160,7 +166,8 @@ var missingName = sync.OnceValue(func() *regexp.Regexp {
 // missingColumn returns the column that a query's error says is missing; "" for other errors.
 func missingColumn(err error) string {
 	if match := missingName().FindStringSubmatch(fmt.Sprint(err)); match != nil {
-		if name := match[1]; len(name) > 2 && name[0] == '"' { // EXCLUDE quotes a name again if SQL needs that
+		// An error about EXCLUDE quotes the name a second time if it needs quotes in SQL.
+		if name := match[1]; len(name) > 2 && name[0] == '"' {
 			return strings.ReplaceAll(name[1:len(name)-1], `""`, `"`)
 		}
 		return match[1]
@@ -168,8 +175,8 @@ func missingColumn(err error) string {
 	return ""
 }
 
-// withNulls adds the columns that earlier record batches have shown the query to need. Columns without values get
-// the type of earlier values, or else the next one from guess.
+// withNulls adds, as NULLs, the missing columns that the query needed in earlier record batches. A column without
+// values gets the type that its values had earlier, or else the type that guess returns.
 func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.DataType) arrow.RecordBatch {
 	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), int(batch.NumRows())
 	var missing []string
@@ -187,7 +194,8 @@ func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.D
 	for i := 0; i < len(columns) && rows > 0; i++ {
 		switch name := sqlname.Fold(fields[i].Name); {
 		case hasValues(columns[i]):
-			if slices.Contains(r.q.step.GetNames(), name) && !arrow.IsNested(fields[i].Type.ID()) { // a NULL array takes room
+			// Don't remember nested types, because their NULLs take up memory.
+			if slices.Contains(r.q.step.GetNames(), name) && !arrow.IsNested(fields[i].Type.ID()) {
 				r.q.latest.Store(name, fields[i])
 			}
 		case columns[i].NullN() == rows:
@@ -208,7 +216,7 @@ func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.D
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
-// withStandIns replaces the columns that have none of the names, and adds the spare column.
+// withStandIns replaces each column that is not listed in names with a stand-in, and adds the spare column.
 func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	numbers := array.NewInt64Builder(memory.DefaultAllocator)
 	for row := range batch.NumRows() {
@@ -217,7 +225,8 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), numbers.NewArray()
 	for i, name := range format.Distinct(batch.Schema()) {
 		if !slices.Contains(names, sqlname.Fold(name)) {
-			columns[i], _ = array.NewStructArray([]arrow.Array{rows}, []string{fmt.Sprintf(standInName, i)}) // one member can't fail
+			// This can't fail for a single member.
+			columns[i], _ = array.NewStructArray([]arrow.Array{rows}, []string{fmt.Sprintf(standInName, i)})
 			fields[i] = arrow.Field{Name: fields[i].Name, Type: columns[i].DataType()}
 		}
 	}
@@ -229,7 +238,7 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 type restorer struct {
 	processor.Output
 	input arrow.RecordBatch
-	types map[string]string // of the columns that the query has made of the input
+	types map[string]string // the types of the columns that the query computed from the input
 	wrote bool
 }
 

@@ -16,8 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// foreign are queries that would see more than their batch. %s is a file that is
-// there.
+// foreign are queries that would read more than their batch. %s is replaced by the path of an existing file.
 var foreign = []string{
 	"SELECT * FROM '%s'",
 	"SELECT * FROM read_csv('%s')",
@@ -34,8 +33,8 @@ var foreign = []string{
 	"FROM batch WHERE n IN (SELECT length(content) FROM read_text('%s'))",
 }
 
-// What queries may do is checked while planning. Even one that was not refused
-// there reads nothing else.
+// Forbidden queries are refused during planning. Even if a query gets past that check, it can read nothing but its
+// batch.
 func TestLockedInstance(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "secret.csv")
 	if err := os.WriteFile(file, []byte("a,b\n1,secret\n"), 0o600); err != nil {
@@ -67,7 +66,7 @@ func TestLockedInstance(t *testing.T) {
 	}
 }
 
-// fatal is the message of a failure that no other attempt can mend.
+// fatal returns the message of a FATAL failure.
 func fatal(err error) string {
 	f, ok := errors.AsType[*processor.Failure](err)
 	if !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_FATAL {
@@ -76,7 +75,7 @@ func fatal(err error) string {
 	return f.Error()
 }
 
-// Queries that see their batch alone run, however they spell it.
+// Queries that read only their batch are allowed, however they refer to it.
 func TestAllowed(t *testing.T) {
 	for query, want := range map[string]string{
 		"FROM batch":                   "1",

@@ -24,7 +24,7 @@ const copyBuffer = 64 << 10
 // errNoRoom means that the worker can't keep a copy of a table.
 var errNoRoom = errors.New("there is no room for a copy of the table")
 
-// budget limits the bytes that an engine's shared copies take together.
+// budget limits the total size of an engine's shared copies.
 type budget struct {
 	limit int64
 	used  atomic.Int64
@@ -46,18 +46,19 @@ type sharedTables struct {
 	copies map[copyKey]*sharedCopy
 }
 
-// copyKey names some columns of a table; all of them if columns is empty.
+// copyKey identifies a set of columns of a table. If columns is empty, it means all columns.
 type copyKey struct{ table, columns string }
 
-// sharedCopy is the decoded records of one version of a table. They are in memory as far as the engine's
-// budget allows, and the rest is in a file.
+// sharedCopy holds the decoded records of one version of a table. They are kept in memory up to the engine's
+// budget, and the rest goes to a file.
 type sharedCopy struct {
 	engine  *Engine
 	version string
 	users   atomic.Int64 // the running scans, plus 1 while sharedTables lists the copy
 
-	link   linkwait.Meter // of the load, for which other scans wait too
-	turn   chan struct{}  // full while a scan loads the fields below, or checks loaded and unfit
+	link linkwait.Meter // the load's link waits, which also hold up other scans
+	// turn is a lock. It is held while a scan loads the fields below, or checks loaded and unfit.
+	turn   chan struct{}
 	loaded bool
 	unfit  bool // there was no room, so each scan reads the table itself
 
@@ -67,7 +68,8 @@ type sharedCopy struct {
 	memoryBytes, fileBytes int64
 }
 
-// records returns one scan of a table. The first scan copies original, while other scans wait for it.
+// records returns one scan of a table. The first scan fills the copy from `original`, while other scans wait for
+// it.
 func (s *sharedTables) records(ctx context.Context, t *table, columns string, original func(context.Context) processor.Records) processor.Records {
 	if !t.shared {
 		return original(ctx)
@@ -87,7 +89,8 @@ func (s *sharedTables) records(ctx context.Context, t *table, columns string, or
 	}
 }
 
-// acquire returns the copy of a version, which replaces that of any other. The caller releases it.
+// acquire returns the copy for the given version, replacing the copy of any other version. The caller must release
+// it.
 func (s *sharedTables) acquire(key copyKey, version string) *sharedCopy {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -128,7 +131,8 @@ func (c *sharedCopy) load(ctx context.Context, original func(context.Context) pr
 	case c.unfit:
 		return errNoRoom
 	}
-	defer func() { // a stream survives a panic of its reader
+	// Clean up in a defer, because a stream keeps running after its reader panics.
+	defer func() {
 		if !c.loaded {
 			c.free()
 		}
@@ -176,7 +180,8 @@ func (c *sharedCopy) hold(batch arrow.RecordBatch) bool {
 	if !c.engine.sharedMemory.take(bytes) {
 		return false
 	}
-	batch = array.NewRecordBatch(batch.Schema(), batch.Columns(), batch.NumRows()) // a decoder's batch also holds its text
+	// Keep only the columns, because a decoder's batch also holds its source text.
+	batch = array.NewRecordBatch(batch.Schema(), batch.Columns(), batch.NumRows())
 	c.batches, c.memoryBytes = append(c.batches, batch), c.memoryBytes+bytes
 	return true
 }
@@ -191,7 +196,7 @@ func (c *sharedCopy) Write(p []byte) (_ int, err error) {
 		if c.file, err = os.CreateTemp(folder, "table-"); err != nil {
 			return 0, err
 		}
-		_ = os.Remove(c.file.Name()) // otherwise it goes with the worker's folder
+		_ = os.Remove(c.file.Name()) // if this fails, the file is removed with the worker's folder
 	}
 	return c.file.Write(p)
 }

@@ -23,7 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// sequence is outputs with the numbers [from, to) in the column n.
+// sequence is a stage output with the numbers [from, to) in the column n.
 type sequence struct {
 	from, to     int64
 	err          error // ends the records
@@ -75,7 +75,8 @@ func TestTablesOfStages(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	e := NewEngine(Options{})
 	defer e.Close()
-	for query, want := range map[string][3]string{ // a has 5000 to 20000, 7 to 9, and no output
+	// In the three batches, table a has 5000 to 20000, then 7 to 9, and then no output.
+	for query, want := range map[string][3]string{
 		"SELECT count(*), sum(n) FROM batch JOIN a USING (n)":                                            {"5000|37497500", "2|15", "0|(null)"},
 		"SELECT count(*) FROM a x JOIN a y ON x.n = y.n + 1":                                             {"14999", "1", "0"},
 		"SELECT count(*) FROM batch x, batch y, a WHERE x.n = y.n AND y.n = a.n":                         {"5000", "2", "0"},
@@ -144,7 +145,7 @@ func TestBroadcastTablesAreKept(t *testing.T) {
 	wantRows(t, got, err, "0")
 }
 
-// DuckDB plans with the sizes of this batch and its tables, and not with those of the last.
+// DuckDB plans with the sizes of the current batch and its tables, not with the sizes from the previous batch.
 func TestJoinsKnowTheirSizes(t *testing.T) {
 	e, path := NewEngine(Options{}), filepath.Join(t.TempDir(), "n.parquet")
 	defer e.Close()

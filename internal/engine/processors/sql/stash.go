@@ -28,17 +28,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// DuckDB holds 2,048 rows at once, which is over 1 GiB for pictures. So large tensors that a query only passes on
-// wait in a temporary file, the stash. DuckDB gets a ticket for each: a STRUCT with the digest of the value.
+// DuckDB holds 2,048 rows at once, which is over 1 GiB for images. So if a query only passes large tensors on,
+// they are kept in a temporary file, the stash. In place of each tensor, DuckDB gets a ticket: a STRUCT with the
+// digest of the value.
 
 const (
 	// ticketMark, followed by the value's SQL type, is the name of a ticket's member.
 	ticketMark = "__stashed "
-	// unionCheck is in the query with which the Python package appends a table.
+	// unionCheck is a substring that identifies the query with which the Python package appends a table.
 	unionCheck = " as __large "
-	// largeValueBytes is the mean size from which a column's lists are stashed.
+	// largeValueBytes is the average value size at which a column of lists is stashed.
 	largeValueBytes = 32 << 10
-	// restoredBytes is about the size of the record batches that are made of stashed values.
+	// restoredBytes is the approximate size of the record batches that are rebuilt from stashed values.
 	restoredBytes = 4 << 20
 )
 
@@ -46,7 +47,8 @@ var (
 	tensorType = sync.OnceValue(func() *regexp.Regexp {
 		return regexp.MustCompile(`^(U?(TINYINT|SMALLINT|INTEGER|BIGINT)|FLOAT|DOUBLE|BOOLEAN)(\[\d*\])+$`)
 	})
-	// tieBreak matches the sort key with which the Python package makes an order repeatable. A ticket serves it as well.
+	// tieBreak matches the sort key with which the Python package makes an order repeatable. For that purpose, a
+	// ticket works as well as the value.
 	tieBreak = sync.OnceValue(func() *regexp.Regexp {
 		return regexp.MustCompile(`order by [^()]*hash\((\*|unpack\()columns\(\*\)`)
 	})
@@ -54,9 +56,10 @@ var (
 
 // stash has the values of one run. A nil stash has no columns.
 type stash struct {
-	columns []*workpb.Column          // of any of the query's tables
-	types   map[string]arrow.DataType // in which DuckDB would return the values, by the ticket's member
-	limit   int64                     // of the file, in bytes; 0 for none
+	columns []*workpb.Column // the stashed columns, from all of the query's tables
+	// types maps the name of a ticket's member to the type in which DuckDB would return the value.
+	types map[string]arrow.DataType
+	limit int64 // the file's size limit in bytes; 0 for none
 
 	lock   sync.Mutex
 	file   *os.File
@@ -71,7 +74,7 @@ func isTensor(c *workpb.Column) bool {
 	return strings.HasSuffix(c.GetType(), "]") && tensorType().MatchString(c.GetType())
 }
 
-// isLargeTensor reports whether a column's type alone shows large arrays, or pictures of several sizes.
+// isLargeTensor reports whether a column's type alone shows that it holds large arrays, or images of varying size.
 func isLargeTensor(c *workpb.Column) bool {
 	isPicture := c.GetForm() != nil && strings.Count(c.GetType(), "[") > 2
 	return isTensor(c) && strings.Contains(c.GetType(), "[]") && (c.GetForm().GetSize() > 0 || isPicture)
@@ -86,7 +89,8 @@ func hasLargeValues(c *workpb.Column, batch arrow.RecordBatch) bool {
 	return at >= 0 && int64(batch.Column(at).Data().SizeInBytes())/batch.NumRows() >= largeValueBytes
 }
 
-// largeColumns returns the columns that are worth stashing. Those with one name form a group, as a UNION needs.
+// largeColumns returns the columns that are worth stashing. Columns with the same name form a group, because a
+// UNION needs them to be treated alike.
 func (r *run) largeColumns(own []*workpb.Column, first arrow.RecordBatch) (groups [][]*workpb.Column) {
 	var all []*workpb.Column
 	if formats.Of(r.in.Format).Binary() && !isRemote(r.in) {
@@ -107,8 +111,8 @@ func (r *run) largeColumns(own []*workpb.Column, first arrow.RecordBatch) (group
 	return groups
 }
 
-// openStash sets r.stash if the query passes large columns on. Own are the columns of `batch`, and first is its
-// first record batch, or nil.
+// openStash sets r.stash if the query passes large columns on. The `own` argument lists the columns of `batch`,
+// and `first` is its first record batch, or nil.
 func (r *run) openStash(ctx context.Context, own []*workpb.Column, first arrow.RecordBatch) error {
 	groups, isSuitable := r.largeColumns(own, first), r.a.TempDir != nil && !r.q.step.GetRowByRow() && !r.q.step.GetRecursive()
 	if len(groups) == 0 || r.stash != nil || !isSuitable {
@@ -158,12 +162,14 @@ func (r *run) ticketsInAnswer(ctx context.Context, p *Planner, s *stash, own []*
 	if !dependsOnBatch && strings.Count(text, "hash(") == 1 && tieBreak().MatchString(text) {
 		allowed = []string{"hash"}
 	}
-	if strings.Contains(text, unionCheck) || strings.Contains(text, SortAlias) { // these only look for plain numbers
+	// These generated queries inspect types only to look for plain numbers, so tickets don't affect them.
+	if strings.Contains(text, unionCheck) || strings.Contains(text, SortAlias) {
 		allowed = append(allowed, "typeof", "alias", "try_cast")
 	}
 	var result []*workpb.Column
-	plan, err := p.bind(ctx, step, func() { result, _ = p.Describe(ctx, r.q.sql) })       // an error leaves no columns
-	readsTypes := strings.Contains(text, "typeof") && !slices.Contains(allowed, "typeof") // the plan shows only a constant
+	plan, err := p.bind(ctx, step, func() { result, _ = p.Describe(ctx, r.q.sql) }) // an error leaves no columns
+	// Search the text for typeof, because the plan shows only its constant result.
+	readsTypes := strings.Contains(text, "typeof") && !slices.Contains(allowed, "typeof")
 	if err != nil || readsTypes || !plan.OnlyPasses(ticketMark, allowed...) {
 		return 0
 	}
@@ -199,7 +205,8 @@ func (s *stash) close() {
 	}
 }
 
-// withTickets stashes the values in a table's records. Columns gives the table's columns for its first record batch.
+// withTickets replaces the large values in a table's records with tickets. The columns function returns the
+// table's columns, given its first record batch.
 func (r *run) withTickets(ctx context.Context, records processor.Records, columns func(arrow.RecordBatch) ([]*workpb.Column, error)) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		var own []*workpb.Column
@@ -246,11 +253,12 @@ func (s *stash) replace(ctx context.Context, batch arrow.RecordBatch, own []*wor
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
 }
 
-// put stores one value in a type.
+// put casts one value to the given type, and stores it.
 func (s *stash) put(ctx context.Context, column arrow.Array, row int64, to arrow.DataType) (digest [sha256.Size]byte, err error) {
 	slice := array.NewSlice(column, row, row+1)
 	defer slice.Release()
-	value, err := exchange.Concat(slice) // the stream of a slice may have bytes of its neighbours
+	// Copy the value, because serializing a slice may include bytes of neighbouring rows.
+	value, err := exchange.Concat(slice)
 	if err == nil {
 		value, err = format.Cast(ctx, value, to)
 	}
@@ -316,7 +324,7 @@ func (s *stash) restore(batch arrow.RecordBatch, write func(arrow.RecordBatch) e
 				if err != nil {
 					return err
 				}
-				// A NULL may become an array of full size.
+				// Count each value as at least largeValueBytes, because even a NULL may become a full-size array.
 				values[i], size = append(values[i], value), size+max(value.Data().SizeInBytes(), largeValueBytes)
 			}
 		}
@@ -326,7 +334,8 @@ func (s *stash) restore(batch arrow.RecordBatch, write func(arrow.RecordBatch) e
 	}
 }
 
-// writeWith writes and releases rows with other values in some columns. It keeps only the first array of each column.
+// writeWith writes rows with some columns replaced by the given values, and releases the rows. Afterwards,
+// `values` keeps only the first array of each column.
 func writeWith(rows arrow.RecordBatch, fields []arrow.Field, values map[int][]arrow.Array, write func(arrow.RecordBatch) error) (err error) {
 	defer rows.Release()
 	columns := slices.Clone(rows.Columns())

@@ -28,19 +28,20 @@ import (
 
 // Options configure an Engine.
 type Options struct {
-	// TempDir is where instances spill, which outlive attempts. They can't if it is empty.
+	// TempDir is the folder to which DuckDB instances spill. It must outlive attempts, as the instances do. If it
+	// is empty, they can't spill.
 	TempDir string
-	// MaxTempBytes limits what each instance spills, the excerpts of remote Parquet files, and the copies of
-	// broadcast tables; no limit if 0.
+	// MaxTempBytes limits the disk space for each instance's spill files, for the excerpts of remote Parquet
+	// files, and for the copies of broadcast tables. 0 means no limit.
 	MaxTempBytes int64
-	// SharedBytes is the memory for the copies of broadcast tables. The rest of them goes to TempDir.
+	// SharedBytes is the memory for the copies of broadcast tables. Data beyond that goes to TempDir.
 	SharedBytes int64
-	// Idle is how many idle instances are kept at least, so that queries that run in turns each
-	// keep their own.
+	// Idle is the minimum number of idle instances to keep, so that queries that take turns each keep their own
+	// instance.
 	Idle int
 	// Roots hold the tables and the Parquet files that queries may read; nil allows every file.
 	Roots *roots.Roots
-	// SingleUser means that all jobs are one user's. A batch that reads no Parquet file may then take over the
+	// SingleUser means that all jobs belong to one user. A batch that reads no Parquet file may then take over the
 	// planner's instance, whose duckdb.Settings aren't locked.
 	SingleUser bool
 }
@@ -49,12 +50,12 @@ type Options struct {
 type query struct {
 	step    *workpb.SqlStep
 	sql     string                               // the step's query, adapted for Arrow
-	uploads func(context.Context) *uploads.Files // the job's; may be nil
+	uploads func(context.Context) *uploads.Files // returns the job's uploads; may be nil
 	engine  *Engine
 	shared  *sharedTables
 	closed  atomic.Bool
 
-	described atomic.Pointer[described] // the latest
+	described atomic.Pointer[described] // the latest description
 	missing   sync.Map                  // the columns that a record batch has lacked, by lower-case name
 	latest    sync.Map                  // the latest arrow.Field in which each column has had values, by lower-case name
 
@@ -99,7 +100,7 @@ type run struct {
 	request *format.Request  // how the text was read; nil for other input
 	found   []*workpb.Column // the columns, if only the records show them
 	result  []*workpb.Column // of the running query
-	places  placeQueue       // of the records that the query Table has not yet written
+	places  placeQueue       // places of the records that the query Table has yet to write
 	wrote   bool             // the output has rows
 
 	excerpts *excerpt.Batch
@@ -108,7 +109,8 @@ type run struct {
 
 // batch runs the query in the way that suits the input's format.
 func (r *run) batch(ctx context.Context) error {
-	if r.in.Format != pb.Format_FORMAT_ARROW { // whose first record batch helps to decide
+	// For Arrow input, the stash is opened later, when the first record batch can inform the decision.
+	if r.in.Format != pb.Format_FORMAT_ARROW {
 		if err := r.openStash(ctx, r.columns, nil); err != nil {
 			return err
 		}
@@ -124,12 +126,12 @@ func (r *run) batch(ctx context.Context) error {
 	return r.text(ctx)
 }
 
-// placeholder is the column of a table that would have none.
+// placeholder is the only column of a table that would otherwise have no columns.
 var placeholder = &workpb.Column{Name: "json", Type: "JSON"}
 
-// empty runs the query over no records, since an aggregate has an answer even then. If the columns
-// are unknown, a query over a micro-batch has no answer. One over the whole input, which has
-// statements that run before it, gets each column that it names.
+// empty runs the query over no records, because an aggregate has an answer even then. If the columns are unknown,
+// a query over a micro-batch outputs nothing. A query over the whole input, which is recognized by its Before
+// statements, gets an empty table with every column that it names.
 func (r *run) empty(ctx context.Context) error {
 	if len(r.columns) > 0 {
 		return r.with(ctx, kind{}, func(i *instance) error {
@@ -174,7 +176,7 @@ func (r *run) overTable(ctx context.Context, i *instance, definition string) err
 	return i.db.Exec(ctx, "DROP TABLE batch")
 }
 
-// with calls use with an instance of a kind that has the query's tables.
+// with gets an instance of the given kind, loads the query's tables into it, and passes it to `use`.
 func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) error {
 	k.files = changeTimes{}
 	tables, err := r.openTables(ctx)
@@ -200,7 +202,8 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 	return err
 }
 
-// query runs the query and writes its answer. An empty batch goes first, for the columns.
+// query runs the query and writes its answer. It writes an empty batch first, so that the next step learns the
+// columns.
 func (r *run) query(ctx context.Context, i *instance) (err error) {
 	i.dirty = i.dirty || len(r.q.step.GetBefore()) > 0 || r.q.step.GetSetsSeed()
 	for _, statement := range r.q.step.GetBefore() {
@@ -244,7 +247,7 @@ func (r *run) write(batch arrow.RecordBatch) (err error) {
 		}
 		defer batch.Release()
 	}
-	if r.q.step.GetQuery() == Table { // which keeps the order of the records
+	if r.q.step.GetQuery() == Table { // this query keeps the order of the records
 		batch = placedBatch{batch, r.places.take(batch.NumRows())}
 	}
 	r.wrote = r.wrote || batch.NumRows() > 0

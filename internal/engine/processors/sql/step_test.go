@@ -66,7 +66,7 @@ func TestSelectedColumns(t *testing.T) {
 	}
 }
 
-// No column name makes the shortcut take another query for a plain SELECT.
+// Odd column names must not make the shortcut mistake another query for a plain SELECT.
 func TestSelectedColumnsWithOddNames(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	var all []*workpb.Column
@@ -209,7 +209,7 @@ func TestNewlines(t *testing.T) {
 	wantRows(t, rows, err, "4|1", "3|2")
 }
 
-// A record that quotes newlines may be longer than any of its lines.
+// A record with newlines inside quotes may be longer than any of its lines.
 func TestLongRecords(t *testing.T) {
 	in := csvInput(columns("s VARCHAR", "n BIGINT"), textPart("f", 0, "a,1\n\""+strings.Repeat("line\n", 1<<20)+"\",2\nb,3\n"))
 	in.MaxRecordBytes = 8 << 20
@@ -221,7 +221,7 @@ func TestLongRecords(t *testing.T) {
 	wantRows(t, rows, err, "5242880", "0")
 }
 
-// Records are counted rightly, however quotes and newlines stand in them.
+// Records are counted correctly, wherever they have quotes and newlines.
 func TestCountsRecords(t *testing.T) {
 	random := rand.New(rand.NewPCG(5, 6))
 	pieces := []string{"a,1\n", "\"x\ny\",2\n", "\"q\"\"q\",3\n", "\"\",\n", "b,\"4\"\r\n", "\n", "\r\n", "\"" + strings.Repeat("long ", 20) + "\n\",5\n"}
@@ -239,7 +239,7 @@ func TestCountsRecords(t *testing.T) {
 	}
 }
 
-// Statements that run first see the batch, too, however it comes.
+// Statements that run before the query also see the batch, in every input format.
 func TestBefore(t *testing.T) {
 	for name, c := range map[string]struct {
 		column string

@@ -28,8 +28,9 @@ import (
 // tableHeadBytes is how much of a stream's CSV table is searched for its header.
 const tableHeadBytes = 1 << 20
 
-// loadedBytes limits the tables that each instance loads, so that it can keep its prepared query. A larger
-// table is a view: of the worker's shared copy, or of Parquet files, in which DuckDB skips columns and rows.
+// loadedBytes is the largest table that each instance loads, which lets the instance keep its prepared query. A
+// larger table becomes a view, either of the worker's shared copy or of Parquet files, in which DuckDB can skip
+// columns and rows.
 const loadedBytes = 4 << 20
 
 // table is one of a query's tables during one batch. It is either loaded into the instance and kept for the
@@ -37,17 +38,17 @@ const loadedBytes = 4 << 20
 type table struct {
 	*workpb.Table
 	in      processor.Input
-	version string // identifies the records; empty if each batch has different ones
+	version string // identifies the records; empty if they differ for each batch
 	loads   bool
 	shared  bool         // its scans read the worker's copy
-	rows    atomic.Int64 // of that copy; 0 until a scan has begun
+	rows    atomic.Int64 // the row count of that copy; 0 until a scan has begun
 	missing error        // why a stream's table can't be opened now
 
 	uploaded *uploads.Files
 	streams  *duckdb.Table // nil unless its records are attached
 }
 
-// openTables finds the records of the query's tables. The caller closes them, also after an error.
+// openTables finds the records of the query's tables. The caller must close the tables, even after an error.
 func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 	for _, planned := range r.q.step.GetTables() {
 		t := &table{Table: planned}
@@ -121,7 +122,8 @@ func (t *table) check() error {
 	return nil
 }
 
-// failure blames an error on a table's files. Errors in outputs stay as they are, since a retry may help.
+// failure attributes an error to a table's files. If the table consists of stage outputs, the error is left
+// unchanged, because a retry may help.
 func (t *table) failure(err error) error {
 	if err == nil || t.GetOfStages() {
 		return err
@@ -132,7 +134,8 @@ func (t *table) failure(err error) error {
 	return source.TableFailure(t.Table, err)
 }
 
-// withTables calls use while the instance has the tables. Afterwards only the loaded ones remain.
+// withTables makes the tables available in the instance, and calls `use`. Afterwards only the loaded tables
+// remain.
 func (r *run) withTables(ctx context.Context, i *instance, tables []*table, use func(*instance) error) error {
 	var drops []string
 	for _, t := range tables {
@@ -212,7 +215,8 @@ func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, e
 	}
 	needsOwnReader := confusesDuckDB(resolved) || hasWideDecimals(t.in, columns) || slices.ContainsFunc(t.GetColumns(), r.stash.has)
 	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 && !needsOwnReader {
-		var request excerpt.Request // other steps may use a loaded table, so it is complete
+		// A loaded table is fetched completely, because other steps may use it too.
+		var request excerpt.Request
 		var rows int64
 		if !t.loads {
 			rows = estimatedRows(t.in)
@@ -246,7 +250,8 @@ func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, e
 // tableStreams returns a function that opens a stream of a table for one scan.
 func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Stream, error), error) {
 	if formats.Of(t.in.Format).Binary() || len(t.in.Parts) == 0 {
-		counts := t.version == "" // the batch's own records count as its input, once
+		// A table without a version holds the batch's own records. They count as input, but only once.
+		counts := t.version == ""
 		return func() (*duckdb.Stream, error) {
 			a := *r.a
 			if !counts {
@@ -268,7 +273,7 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 			return nil, err
 		}
 	}
-	// Unless a table is large, all its columns are copied before DuckDB plans the query, which then knows the
+	// Unless the table is large, copy all of its columns before DuckDB plans the query, so that DuckDB knows the
 	// number of rows.
 	if t.shared && expandedBytes(t.in) <= r.a.MemoryBytes/2 {
 		return func() (*duckdb.Stream, error) {
@@ -290,7 +295,7 @@ func (t *table) reader(request format.Request) func(context.Context) processor.R
 	return func(ctx context.Context) processor.Records { return format.Read(ctx, t.in, request) }
 }
 
-// readHeader gives a file of a stream's CSV table the columns that its header has now.
+// readHeader reads the current header of a file in a stream's CSV table, and sets the file's columns from it.
 func readHeader(ctx context.Context, t *workpb.Table, in processor.Input, file *processor.Part) error {
 	dialect, err := format.DialectOf(in)
 	if err != nil || !dialect.Header || len(t.GetSource().GetCsv().GetNames()) > 0 {
@@ -312,7 +317,7 @@ func readHeader(ctx context.Context, t *workpb.Table, in processor.Input, file *
 	return err
 }
 
-// Know gives a planner a table's columns, without its rows.
+// Know declares a table's columns to the planner, without any rows.
 func (p *Planner) Know(ctx context.Context, t *workpb.Table) error {
 	name := duckdb.QuoteName(t.GetName())
 	if err := p.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s (%s)", name, duckdb.ColumnList(t.GetColumns()))); err != nil {

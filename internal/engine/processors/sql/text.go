@@ -28,7 +28,7 @@ func (r *run) text(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// In the stream, columns have numbers for names, which can be found in a query's plan.
+	// Name the stream's columns c0, c1 and so on, so that they can be recognized in a query's plan.
 	fields, v := decoder.Schema().Fields(), newView(r.columns, decoder.Schema())
 	for i := range fields {
 		fields[i].Name = "c" + strconv.Itoa(i)
@@ -46,7 +46,7 @@ func (r *run) text(ctx context.Context) error {
 	return r.overStream(ctx, stream, v)
 }
 
-// sameInArrow are types whose Arrow columns are the same from the text reader and from DuckDB.
+// sameInArrow are the types for which the text reader and DuckDB produce identical Arrow columns.
 var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP", reader.TimestampTZ}
 
 // selected returns the columns of a query that only selects columns, and so needs no DuckDB; nil
@@ -65,7 +65,7 @@ func (r *run) selected() (columns []*workpb.Column) {
 	return columns
 }
 
-// unplaced writes the text reader's batches without their places, which don't outlive a reused batch.
+// unplaced writes the text reader's batches without their places, which become invalid when a batch is reused.
 type unplaced struct{ processor.Output }
 
 // WriteRecords writes a batch.

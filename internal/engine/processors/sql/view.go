@@ -13,11 +13,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// view is a table as a view of a stream.
+// view describes a table that is defined as a view over a stream.
 type view struct {
 	columns []*workpb.Column
-	names   []string      // of these columns in the stream; empty for one that is NULL
-	schema  *arrow.Schema // of the records, with the columns' own names
+	names   []string      // each column's name in the stream; empty if the column is NULL
+	schema  *arrow.Schema // the records' schema, with the columns' original names
 }
 
 func newView(columns []*workpb.Column, schema *arrow.Schema) view {
@@ -27,7 +27,7 @@ func newView(columns []*workpb.Column, schema *arrow.Schema) view {
 // sql selects the columns from the batch's stream.
 func (v view) sql() string { return v.selectFrom(duckdb.StreamFunction + "()") }
 
-// selectFrom selects the columns from a stream. A cast to the type that a column has costs nothing.
+// selectFrom selects the columns from a stream. Casting a column to the type that it already has costs nothing.
 func (v view) selectFrom(stream string) string {
 	list := make([]string, len(v.columns))
 	for i, c := range v.columns {
@@ -46,7 +46,7 @@ func (v view) selectFrom(stream string) string {
 	return fmt.Sprintf("SELECT %s FROM %s", strings.Join(list, ", "), stream)
 }
 
-// textTypes take any text as it is. The empty type is the stream's own.
+// textTypes accept any text unchanged. The empty type stands for the column's type in the stream.
 var textTypes = []string{"", "VARCHAR", "JSON", "VARIANT"}
 
 // isUnparsed reports whether a column arrives as text that DuckDB must parse, such as a UUID, or
@@ -57,7 +57,7 @@ func (v view) isUnparsed(c *workpb.Column) bool {
 	return len(at) == 1 && v.schema.Field(at[0]).Type.ID() == arrow.STRING && !slices.Contains(textTypes, typ)
 }
 
-// finerType returns a type that keeps what a cast from text to a plain type would round.
+// finerType returns a more precise type, which keeps the digits that a cast from text to typ would round off.
 func finerType(typ string) string {
 	var digits, places int
 	if n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &places); n == 2 {
@@ -72,21 +72,23 @@ func finerType(typ string) string {
 	return typ
 }
 
-// checked returns a text value, or fails if its cast to the column's type would fail or round.
+// checked returns an expression for a text value that raises an error if casting the value to the column's type
+// would fail or round.
 func checked(value string, c *workpb.Column) string {
 	finer := reader.MapType(c.GetType(), finerType)
 	fits := fmt.Sprintf("TRY(CAST(%s AS %s) IS NULL) IS NOT NULL", value, c.GetType())
 	if finer != c.GetType() {
 		fits = fmt.Sprintf("TRY(CAST(CAST(%s AS %s) AS %s) IS NOT DISTINCT FROM CAST(%[1]s AS %[3]s))", value, c.GetType(), finer)
-		// A date may be outside the range of the finer type.
+		// Also accept a value whose text survives a round trip, because a date may be outside the range of the
+		// finer type.
 		fits += fmt.Sprintf(" THEN %s WHEN TRY(CAST(CAST(%[1]s AS %[2]s) AS VARCHAR) = %[1]s)", value, c.GetType())
 	}
 	before, after := fmt.Sprintf("the column %q has \"", c.GetName()), fmt.Sprintf("\", which doesn't fit the type %.60s", c.GetType())
 	return fmt.Sprintf("CASE WHEN %s THEN %s ELSE error(%s || left(%[2]s, 60) || %[4]s) END", fits, value, duckdb.QuoteString(before), duckdb.QuoteString(after))
 }
 
-// without returns the view with NULL in some columns. They then take no time, and their values make no record
-// bad.
+// without returns the view with the given columns set to NULL. These columns then take no time, and errors in
+// their values are ignored.
 func (v view) without(unread []string) view {
 	v.names = slices.Clone(v.names)
 	for i, c := range v.columns {

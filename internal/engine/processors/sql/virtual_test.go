@@ -17,7 +17,7 @@ import (
 // hive are files in folders that are named after values.
 var hive = []string{"day=1/country=DE/x", "day=1/country=It%27s%20on/x", "day=2/country=__HIVE_DEFAULT_PARTITION__/x"}
 
-// The columns that follow from where a file lies are DuckDB's, in each format.
+// The columns that come from a file's path match DuckDB's, in every format.
 func TestVirtualColumnsAsDuckDB(t *testing.T) {
 	dialect := plainCSV()
 	*dialect.Header = true

@@ -48,18 +48,19 @@ func isInteger(name string) bool {
 // conversion finds the values that a column changes. PostgreSQL itself converts each value and compares the
 // outcome with the original, so this works for any type.
 type conversion struct {
-	from        string // the type that a new column would have; with lists, that of the elements
+	from        string // the value's natural column type; for lists, the element type
 	to          column
 	lists       bool // lists become arrays
 	nanoseconds bool
 	inKey       bool
 
-	noted   bool   // further changes need not be found
+	noted   bool   // a change was reported, so checking can stop
 	values  []byte // the values to check, as elements of an array, each after a comma
-	offsets []int  // as in rows
+	offsets []int  // see rows.offsets
 }
 
-// conversionOf returns nil if the column keeps every value of the field that it accepts.
+// conversionOf returns the conversion from a field to a column. It returns nil if the column stores every accepted
+// value unchanged.
 func conversionOf(f arrow.Field, to column, inKey bool) *conversion {
 	c := &conversion{to: to, lists: to.IsArray && isList(f), inKey: inKey, offsets: []int{0}}
 	for c.lists && isList(f) {
@@ -77,7 +78,7 @@ func conversionOf(f arrow.Field, to column, inKey bool) *conversion {
 	return c
 }
 
-// widerTypes has, for a type, further types that hold all its values.
+// widerTypes maps a type to the other types that can hold all its values.
 var widerTypes = map[string][]string{
 	"smallint": {"real", "double precision"}, "integer": {"double precision"}, "real": {"double precision"}, "jsonb": {"json"},
 	"date": {timestamp}, timestamp: {"timestamp(6) without time zone"}, timestampTZ: {"timestamp(6) with time zone"},
@@ -116,8 +117,8 @@ func (c *conversion) add(value []byte, null bool) {
 	c.offsets = append(c.offsets, len(c.values))
 }
 
-// refuses reports whether a change is an error. Rounding to the column's precision, and its way to spell a
-// text, get a note instead.
+// refuses reports whether a change is an error. If the column only rounds a value to its precision, or formats a
+// text differently, the user gets a note instead.
 func (c *conversion) refuses() bool {
 	if c.from == "text" {
 		return families[c.to.Base] == numbers
@@ -128,7 +129,7 @@ func (c *conversion) refuses() bool {
 	return dropsPart || roundsInteger || mergesKeys
 }
 
-// query returns the query for the first value that changes, and for its text in the column.
+// query returns the SQL that selects the first changed value, together with its text as the column stores it.
 func (c *conversion) query() string {
 	array := ""
 	if c.to.IsArray {
@@ -145,7 +146,7 @@ func (c *conversion) query() string {
 	return fmt.Sprintf("SELECT given, stored FROM unnest($1::text[]) given, concat(%s) stored WHERE NOT (%s) LIMIT 1", stored, c.same(array))
 }
 
-// same returns the condition that the texts given and stored are one value.
+// same returns an SQL condition that is true if the texts "given" and "stored" are the same value.
 func (c *conversion) same(array string) string {
 	equalAs := func(name string) string { return fmt.Sprintf("given::%s = stored::%[1]s", name+array) }
 	switch from, to := families[c.from], families[c.to.Base]; {
@@ -200,7 +201,7 @@ func (c *conversion) effect() string {
 	return "rounds some values"
 }
 
-// changedValue is the error for a value that its column must not change.
+// changedValue is the error for a value that its column would change in a way that is not allowed.
 type changedValue struct {
 	column        column
 	given, stored string

@@ -34,7 +34,8 @@ func (s *session) flagIn(result []column) (int, error) {
 	return at, nil
 }
 
-// noteNullKey tells once that a row has NULL in its whole key, as a delete has whose key is taken from the new row.
+// noteNullKey reports, once, a row whose key columns are all NULL. This happens to a delete if its key is taken
+// from the new row.
 func (t *Table) noteNullKey(d destination, batch arrow.RecordBatch, tell func(*pb.Note)) {
 	if len(d.key) == 0 || tell == nil || t.toldNullKey.Load() {
 		return
@@ -59,8 +60,8 @@ func (d destination) stored() []column {
 
 func (d destination) deletes() bool { return slices.Contains(d.columns, deleteFlag) }
 
-// blankDeletes makes the encoders of the columns give NULL in a delete, except for its key. Debezium fills them with
-// values such as "", which a column of the type uuid would refuse, and then the row would stay.
+// blankDeletes wraps the encoders so that the non-key columns of a delete are NULL. Debezium fills these columns
+// with values such as "". A uuid column would refuse such a value, and then the row would not be deleted.
 func (d destination) blankDeletes(encoders []valueEncoder) {
 	flagAt := slices.Index(d.columns, deleteFlag)
 	for i, encode := range encoders {
@@ -76,9 +77,9 @@ func (d destination) blankDeletes(encoders []valueEncoder) {
 	}
 }
 
-// deleteMarked returns the statements that delete each key with a marked row. The upsert follows them, so a key that
-// comes again gets a new row, as it would in a later commit. IN finds no key with a NULL; the second statement does,
-// and reads the table only if there is such a key.
+// deleteMarked returns the statements that delete each key that has a row marked as a delete. The upsert runs
+// after them, so a key that reappears gets a new row, as it would in a later commit. IN doesn't match keys that
+// contain NULL, so a second statement deletes these. It reads the table only if there is such a key.
 func (s *session) deleteMarked(from string, d destination) string {
 	key := nameList(d.key)
 	marked := fmt.Sprintf("SELECT %s FROM %s WHERE %s", key, from, deleteFlag.Name)

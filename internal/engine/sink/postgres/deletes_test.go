@@ -53,7 +53,8 @@ func commitJob(t *testing.T, table *Table, batches ...[]change) error {
 	return table.Place(t.Context(), list)
 }
 
-// Epochs and jobs take turns with random changes of a few keys. The table equals a map that gets them one by one.
+// Epochs and jobs take turns to apply random changes to a few keys. The table must equal a map that gets the same
+// changes one by one.
 func deletes(t *testing.T, db *Table) {
 	db.to.Key, db.to.Delete = []string{"a", "b"}, "Gone"
 	collectRejects(db)

@@ -16,10 +16,10 @@ import (
 type epochs struct {
 	owner  string // the job's only permitted writer
 	proven bool   // the database has accepted a row or a commit of this job
-	base   []byte // of the mark in the database
+	base   []byte // the base of the mark that the database holds
 
-	described   bool     // the marker knows that the table has rows
-	existing    []column // of the table; nil before the first write
+	described   bool     // the marker records that the table has rows
+	existing    []column // the table's columns; nil before the first write
 	refusesNull bool     // see refusesNullKeys
 
 	temporary string // the table that keyed rows last passed through; see useTemporary
@@ -34,7 +34,7 @@ func (t *Table) Last(ctx context.Context) ([]byte, error) {
 	return t.readMark(ctx)
 }
 
-// baseSuffix follows the job's name in the row that holds the base of its mark.
+// baseSuffix is appended to the job's name to form the key of the row that holds the base of its mark.
 const baseSuffix = "/base"
 
 func (t *Table) readMark(ctx context.Context) ([]byte, error) {
@@ -66,8 +66,9 @@ func (t *Table) Fence(ctx context.Context) ([]byte, error) {
 	return t.readMark(ctx)
 }
 
-// takeOver makes this the job's only writer. An earlier writer's commit locks the job's row. It gets a moment to
-// finish, and then its connection is ended, because no timeout frees the row of a worker that froze within a COPY.
+// takeOver makes this writer the job's only writer. An earlier writer's commit may hold the lock on the job's row.
+// takeOver waits briefly for that commit, and then terminates its connection, because no timeout frees the row if
+// a worker froze during a COPY.
 func (t *Table) takeOver(ctx context.Context) error {
 	const lockTimedOut = "55P03"
 	t.owner = rand.Text()
@@ -80,7 +81,7 @@ func (t *Table) takeOver(ctx context.Context) error {
 		if !hasCode(err, lockTimedOut) {
 			return err
 		}
-		// If the user lacks the right to do this, the loop waits.
+		// If the user may not terminate the connection, the loop keeps waiting.
 		_, _ = t.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 			WHERE backend_xid = (SELECT xmax FROM millrace_progress WHERE job = $1)`, t.job)
 	}
@@ -91,7 +92,8 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	if len(r.Text) > 0 {
 		return processor.Fatal(needsColumns)
 	}
-	// A deferred constraint would fail the commit, when the row can't be set aside any more.
+	// Check constraints at once. A deferred constraint would fail at the commit, when it is too late to set the
+	// row aside.
 	tx, err := t.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "BEGIN; SET CONSTRAINTS ALL IMMEDIATE; " + endIfFrozen})
 	if err != nil {
 		return describe("write to PostgreSQL", err)

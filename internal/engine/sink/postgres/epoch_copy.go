@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/pg"
 )
 
-// maxFirstRefusals is how many rows a table may refuse before it has accepted any. More mean
-// that the table doesn't fit the results.
+// maxFirstRefusals is how many rows a table may refuse before it has accepted any. More refusals mean that the
+// table doesn't fit the results.
 const maxFirstRefusals = 20
 
 // copier writes an epoch's rows of one schema.
@@ -26,13 +26,14 @@ type copier struct {
 	*Table
 	rows     *rows
 	batches  []arrow.RecordBatch
-	into     string // the table of each COPY
-	leading  string // the names of its columns before the result's, each with a comma
+	into     string // the table that COPY writes to
+	leading  string // the columns before the result's columns, each followed by a comma
 	afterSQL string
 	refused  int
 }
 
-// prepare reads the table's definition, unless that is done and no column is missing. It creates a missing table.
+// prepare reads the table's definition, and creates the table if it is missing. It does nothing if the definition
+// is already known and lacks no column.
 func (t *Table) prepare(ctx context.Context, result []column) error {
 	if t.existing != nil && len(t.lacking) == 0 {
 		return nil
@@ -57,7 +58,8 @@ func (t *Table) prepare(ctx context.Context, result []column) error {
 	return err
 }
 
-// write adds an epoch's rows to the table. The undeclared columns of a function may differ between batches.
+// write adds an epoch's rows to the table. Batches may have different columns if a user's function doesn't declare
+// them.
 func (t *Table) write(ctx context.Context, batches []arrow.RecordBatch, note func(*pb.Note)) error {
 	for len(batches) > 0 {
 		n := 1
@@ -73,8 +75,8 @@ func (t *Table) write(ctx context.Context, batches []arrow.RecordBatch, note fun
 	return nil
 }
 
-// run writes the batches. With a key, their rows pass through a temporary table. They get numbers there, because
-// PostgreSQL may put a later row into a gap of an earlier page.
+// run writes the batches. If the job has a key, the rows pass through a temporary table. They are numbered there
+// to keep their order, because PostgreSQL may put a later row into a gap in an earlier page.
 func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 	schema := c.batches[0].Schema()
 	if schema.NumFields() == 0 {
@@ -110,8 +112,9 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 	return c.insert(ctx, 0, c.rows.count())
 }
 
-// useTemporary sets the temporary table for some columns. The table lasts as long as the connection, because one for
-// each commit would bloat the catalog. Behind a pooler each commit may get another connection, so each looks for it.
+// useTemporary prepares the temporary table for a destination's columns. The table lasts as long as the
+// connection, because a new table per commit would bloat the catalog. Behind a connection pooler, each commit may
+// get a different connection, so each commit checks that the table exists.
 func (t *Table) useTemporary(ctx context.Context, d destination) error {
 	name := fmt.Sprintf("pg_temp.millrace_rows_%.8x", sha256.Sum256(fmt.Append(nil, t.table(), d, t.refusesNull)))
 	earlier := t.temporary
@@ -160,8 +163,8 @@ func (c *copier) insert(ctx context.Context, from, to int) error {
 	return c.insert(ctx, middle, to)
 }
 
-// faultOfRow describes a changed or bad value, a violated constraint, a size limit or a trigger's exception. It
-// returns "" for other errors.
+// faultOfRow describes an error that a single row can cause: a changed or bad value, a violated constraint, a size
+// limit or a trigger's exception. It returns "" for other errors.
 func faultOfRow(err error) string {
 	if change, is := errors.AsType[*changedValue](err); is {
 		return change.Error()

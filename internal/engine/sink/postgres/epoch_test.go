@@ -99,7 +99,8 @@ func wrongTable(t *testing.T, to *Table) {
 	}
 }
 
-// A stream adds columns only to a table that a job has created. For another, the error has the statement.
+// A stream adds columns only to a table that a job has created. For any other table, the error suggests the
+// statement.
 func newColumns(t *testing.T, to *Table) {
 	wider := &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, []change{{A: 3}})}}
 	to.to.Key, to.to.Delete = []string{"v"}, "gone"
@@ -129,7 +130,7 @@ func collectRejects(sink sink.Rejecter) *[]string {
 	return &rejected
 }
 
-// The last mark comes back while its base appears, stays, shrinks and disappears.
+// The last mark is read back correctly while its base appears, stays, shrinks and disappears.
 func largePostgresMarks(t *testing.T, to *Table) {
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
 		want := sink.JoinMark(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))

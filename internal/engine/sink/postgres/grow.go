@@ -16,7 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// ownComment is the comment of a table that a job has created. A stream alters no other table.
+// ownComment is the comment that a job sets on a table that it creates. A stream alters only tables with this
+// comment.
 const ownComment = "Created by Millrace"
 
 // growth is what a stream knows about the fields of its schemas.
@@ -29,8 +30,9 @@ type growth struct {
 // OnSchemas implements sink.Grower.
 func (t *Table) OnSchemas(fields []string, tell func(*pb.Note)) { t.fields, t.tell = fields, tell }
 
-// grow adds the result's new columns to an existing table, and widens those that a schema may have made too narrow.
-// If it may not, it leaves new fields of schemas out, and tells the user to add them. It returns the table's columns.
+// grow adds the result's new columns to an existing table, and widens columns that are too narrow for a newer
+// schema. If the table may not be altered, grow leaves the new schema fields out, and tells the user to add them.
+// It returns the table's columns.
 func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, error) {
 	var lacking []column
 	var adds, widens []string
@@ -58,7 +60,7 @@ func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, 
 	if err != nil {
 		return nil, err
 	}
-	if !altered && len(widens) > 0 { // a view may hold a type
+	if !altered && len(widens) > 0 { // a view may prevent a type change, so try only the additions
 		if altered, err = t.alter(ctx, adds); err != nil {
 			return nil, err
 		}
@@ -74,7 +76,8 @@ func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, 
 	return existing, nil
 }
 
-// addition returns the clause of ALTER TABLE that adds a column. A type that isn't known yet is left to the user.
+// addition returns the ALTER TABLE clause that adds a column. If the type isn't known yet, the user must fill it
+// in.
 func (c column) addition() string {
 	return "ADD COLUMN IF NOT EXISTS " + quote(c.Name) + " " + cmp.Or(c.Type, "TYPE")
 }
@@ -106,7 +109,8 @@ func (t *Table) alter(ctx context.Context, changes []string) (altered bool, _ er
 	return err == nil, err
 }
 
-// widened returns a type for a column's numbers and for those of a result; the column's own if it needs no other.
+// widened returns a numeric type that holds the values of both the column's type and the result's type. It returns
+// the column's type if no change is needed.
 func widened(column, result string) string {
 	var digits, scale, moreDigits, moreScale int
 	decimals, _ := fmt.Sscanf(column+result, "numeric(%d,%d)numeric(%d,%d)", &digits, &scale, &moreDigits, &moreScale)
@@ -122,7 +126,8 @@ func widened(column, result string) string {
 	return column
 }
 
-// taken returns the columns of a result that the table takes. If it takes none, the job is wrong, so all stay.
+// taken returns the result's columns that will be written to the table. If the table lacks all of them, the job is
+// wrong, so taken returns them all and lets the write fail.
 func (g *growth) taken(result []column) []column {
 	if len(g.lacking) == len(result) {
 		return result
@@ -130,7 +135,7 @@ func (g *growth) taken(result []column) []column {
 	return slices.DeleteFunc(slices.Clone(result), func(c column) bool { return slices.Contains(g.lacking, c) })
 }
 
-// dropLacking leaves the columns that the table lacks out of the batches. The caller calls release.
+// dropLacking removes from the batches the columns that the table lacks. The caller must call release.
 func (c *copier) dropLacking() (release func()) {
 	if len(c.lacking) == 0 {
 		return func() {}

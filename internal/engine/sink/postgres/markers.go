@@ -19,9 +19,10 @@ import (
 const (
 	// markers is the table with one row for each bookmark of an output table.
 	markers = "millrace_bookmarks"
-	// The columns from relation on describe the output table after the commit. Relation is NULL if it had no rows.
+	// The column "relation" and the columns after it describe the output table after the commit. "relation" is
+	// NULL if the table had no rows.
 	markerColumns = "output text, prefix text, marker text NOT NULL, relation oid, file oid, types text, PRIMARY KEY (output, prefix)"
-	// typesOfTable lists the column types of the table in the first argument.
+	// typesOfTable is a subquery that lists the column types of the table $1.
 	typesOfTable = "(SELECT string_agg(atttypid || ':' || atttypmod, ' ' ORDER BY attnum) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0)"
 )
 
@@ -67,10 +68,10 @@ func (t *Table) Markers(ctx context.Context) (found sink.Markers, err error) {
 // markerRow compares a marker with its table as it is now.
 type markerRow struct {
 	Marker      string
-	Transaction string // that wrote the marker
+	Transaction string // the transaction that wrote the marker
 	HadRows     bool
-	IsSame      bool // the table was not made again
-	IsRewritten bool // it has a new file, but not because of ALTER TABLE
+	IsSame      bool // the table was not dropped and recreated
+	IsRewritten bool // the table has a new file, but not because of ALTER TABLE
 }
 
 // read returns the markers. A table that was dropped has none, like a folder that was removed.
@@ -97,8 +98,8 @@ func (t markedTable) read(ctx context.Context) (found sink.Markers, err error) {
 	return found, err
 }
 
-// keepsRows reports whether the table still has rows from a marker's time. Both TRUNCATE and VACUUM FULL give a table
-// a new file, but only the second keeps old rows.
+// keepsRows reports whether the table still has rows from the time when a marker was written. Both TRUNCATE and
+// VACUUM FULL give a table a new file, but only VACUUM FULL keeps the old rows.
 func (t markedTable) keepsRows(ctx context.Context, row markerRow) (bool, error) {
 	switch {
 	case !row.HadRows:
@@ -111,8 +112,8 @@ func (t markedTable) keepsRows(ctx context.Context, row markerRow) (bool, error)
 	return t.hasRows(ctx)
 }
 
-// claim checks and updates the markers, within any job's commit and before its rows. It returns false if an
-// earlier try has committed the job's bookmark.
+// claim checks and updates the markers. Every job calls it in its commit, before it writes rows. It returns false
+// if an earlier try has already committed the job's bookmark.
 func (t *Table) claim(ctx context.Context, s *session) (isNew bool, err error) {
 	table, err := s.marked(ctx)
 	if err != nil || !table.hasMarkers {
@@ -130,7 +131,7 @@ func (t *Table) claim(ctx context.Context, s *session) (isNew bool, err error) {
 		return false, bookmark.ErrMovedOn
 	case t.overwrites():
 		_, err = s.conn.Exec(ctx, "DELETE FROM "+s.beside(markers)+" WHERE output = $1", table.output)
-	case len(found.Emptied) > 0: // this job's rows would hide that
+	case len(found.Emptied) > 0: // record this now: the job's rows would hide that the table was emptied
 		_, err = s.conn.Exec(ctx, "UPDATE "+s.beside(markers)+" SET relation = 0 WHERE output = $1 AND split_part(marker, '-', 1) = ANY ($2)", table.output, found.Emptied)
 	}
 	return true, err
@@ -150,14 +151,16 @@ func (s *session) writeMarker(ctx context.Context, draft *workpb.BookmarkDraft) 
 	return s.describeInMarker(ctx, draft.GetMarker())
 }
 
-// describeInMarker records the table in a marker once it has rows. A stream writes its marker before that.
+// describeInMarker adds the table's description to a marker once the table has rows. A stream needs this, because
+// it writes its marker before any rows.
 func (s *session) describeInMarker(ctx context.Context, m *workpb.BookmarkMarker) error {
 	_, err := s.conn.Exec(ctx, fmt.Sprintf(`UPDATE %s SET relation = to_regclass($1), file = pg_relation_filenode(to_regclass($1)), types = %s
 		WHERE marker = $2 AND relation IS NULL AND EXISTS (SELECT FROM %s)`, s.beside(markers), typesOfTable, s.table()), s.table(), bookmark.FormatMarker(m))
 	return err
 }
 
-// rivalPrefix begins the markers of the staging tables of all jobs that plan the same commit of a bookmark.
+// rivalPrefix returns the prefix of the staging table's marker. All jobs that plan the same commit of a bookmark
+// share this prefix.
 func (t *Table) rivalPrefix() string {
 	if t.draft == nil {
 		return ""
@@ -165,13 +168,14 @@ func (t *Table) rivalPrefix() string {
 	return fmt.Sprintf("%.8x-", sha256.Sum256(fmt.Appendln(nil, t.draft.GetMarker().GetId(), t.draft.GetBaseTag(), t.to.GetTable())))
 }
 
-// rivals lists those staging tables. Their jobs can't commit after this one.
+// rivals lists the staging tables whose markers begin with rivalPrefix. Their jobs can't commit after this job
+// has.
 func (t *Table) rivals(ctx context.Context, s *session) ([]string, error) {
 	if t.draft == nil {
 		return nil, nil
 	}
 	rows, _ := s.conn.Query(ctx, "SELECT relname FROM pg_class WHERE starts_with(relname, $1) AND starts_with(obj_description(oid, 'pg_class'), $2)",
-		stagingPrefix, t.rivalPrefix()) // rows has the error
+		stagingPrefix, t.rivalPrefix()) // rows reports any error
 	return pgx.CollectRows(rows, pgx.RowTo[string])
 }
 

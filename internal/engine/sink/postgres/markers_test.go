@@ -33,7 +33,7 @@ func increment(t *testing.T, b sink.Bookmarks, db *Table, value string) func() e
 func changedTables(t *testing.T, db *Table) {
 	for _, c := range []struct {
 		sql  string
-		job  pb.IfExists // of an ordinary job that follows, if any
+		job  pb.IfExists // the mode of an ordinary job that runs afterwards, if any
 		want string
 	}{
 		{"VACUUM FULL t", 0, "2"},
@@ -62,7 +62,8 @@ func changedTables(t *testing.T, db *Table) {
 	}
 }
 
-// Refused rows block no later job, and neither their job nor a first run of another store can follow it.
+// A commit whose rows the table refuses doesn't block later jobs. Once a later job has begun, the refused job
+// can't commit any more. A rival job that uses another store can't commit after the later job either.
 func stoppedBookmarks(t *testing.T, db *Table) {
 	query(t, db, "DROP TABLE IF EXISTS "+markers)
 	query(t, db, "CREATE TABLE t (v text CONSTRAINT good CHECK (v <> 'bad'))")

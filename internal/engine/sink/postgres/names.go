@@ -16,7 +16,7 @@ const maxNameBytes = 63
 
 func quote(name string) string { return pgx.Identifier{name}.Sanitize() }
 
-// checkName refuses a name that would arrive as another name.
+// checkName refuses a name that PostgreSQL would not receive unchanged.
 func checkName(name, advice string) error {
 	switch {
 	case len(name) > maxNameBytes:
@@ -37,11 +37,12 @@ func (s *session) beside(name string) string {
 
 // destination says where a result's columns go.
 type destination struct {
-	columns []column // the table's column for each of the result's, or deleteFlag
+	columns []column // the table column, or deleteFlag, for each result column
 	key     []column
 }
 
-// destinationOf matches a result's columns with those of the table. A missing table has none, and gets the result's.
+// destinationOf matches a result's columns with the table's columns. If the table doesn't exist yet, table is
+// empty, and the result's columns are used.
 func (s *session) destinationOf(result, table []column) (d destination, err error) {
 	if len(table) == 0 {
 		table = result
@@ -71,7 +72,8 @@ func (s *session) destinationOf(result, table []column) (d destination, err erro
 	return d, err
 }
 
-// lacks returns the error for a column that the table lacks. Its statement adds all such columns.
+// lacks returns the error for a column that the table lacks. The message suggests a statement that adds all
+// missing columns.
 func (s *session) lacks(first column, result, table []column) error {
 	var adds []string
 	for _, c := range missing(result, table) {
@@ -83,7 +85,8 @@ func (s *session) lacks(first column, result, table []column) error {
 		s.to.GetTable(), first.Name, s.alteration(adds), nameList(table))
 }
 
-// keyIn finds the key among the columns of their owner: the result or the table.
+// keyIn finds the key columns among columns. For error messages, owner says whether these are the result's or the
+// table's.
 func (s *session) keyIn(columns []column, owner string) (key []column, err error) {
 	for _, name := range s.to.GetKey() {
 		at, err := pg.Match(namesOf(columns), name)

@@ -85,7 +85,7 @@ func hasCode(err error, codes ...string) bool {
 // copiedColumn captures the column in the context of a COPY's error.
 var copiedColumn = regexp.MustCompile(`COPY .*?, line \d+, (column [^:]+):`)
 
-// describe is pg.Describe, and also knows the errors of writing.
+// describe is like pg.Describe, but also explains errors that occur only in writing.
 func describe(what string, err error) error {
 	if errors.Is(err, bookmark.ErrMovedOn) {
 		return err

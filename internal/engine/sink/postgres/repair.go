@@ -11,9 +11,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// receipt describes the rows that a job has in its table. PostgreSQL labels each row with the transaction that
-// wrote it last, in the hidden column xmin. So the job's rows are those of its transactions, and their count shows
-// whether any were changed since.
+// receipt describes the rows that a job has written to its table. PostgreSQL labels each row with the transaction
+// that wrote it last, in the hidden column xmin. So the job's rows are the rows labeled with its transactions, and
+// their count shows whether any have changed since.
 type receipt struct {
 	transactions []int64
 	rows         int64
@@ -23,7 +23,7 @@ type receipt struct {
 const (
 	receiptColumns = `marker text PRIMARY KEY, job text NOT NULL, at timestamptz NOT NULL, output text NOT NULL,
 		transactions bigint[] NOT NULL, rows bigint NOT NULL, updated boolean NOT NULL`
-	// isOwn is the condition for the rows of the transactions in the first argument.
+	// isOwn is an SQL condition that selects the rows written by the transactions in $1.
 	isOwn = "xmin::text::bigint = ANY (coalesce($1::bigint[], '{}'))"
 )
 
@@ -37,7 +37,8 @@ func (t *Table) lastReceipt(ctx context.Context, s *session) (r receipt, err err
 	return r, err
 }
 
-// addReceipt stores a receipt, with the current transaction added. xmin has the low 32 bits of its number.
+// addReceipt adds the current transaction to a receipt and stores it. It keeps the low 32 bits of the
+// transaction's number, as xmin does.
 func (t *Table) addReceipt(ctx context.Context, s *session, r receipt) error {
 	_, err := s.conn.Exec(ctx, "INSERT INTO "+s.beside(receipts)+" VALUES ($1, $2, clock_timestamp(), $3, $4::bigint[] || txid_current() % 4294967296, $5, $6)",
 		t.marker, t.job, s.table(), r.transactions, r.rows, r.updated)
@@ -56,7 +57,7 @@ func (t *Table) checkReplace(ctx context.Context, s *session) error {
 	}
 	var own, all int64
 	switch err := s.conn.QueryRow(ctx, "SELECT count(*) FILTER (WHERE "+isOwn+"), count(*) FROM "+s.table(), earlier.transactions).Scan(&own, &all); {
-	case hasCode(err, "42703"): // it has no xmin
+	case hasCode(err, "42703"): // the table has no xmin
 		return t.cannotReplace("it is a view")
 	case err != nil || all == 0:
 		return err
@@ -70,8 +71,8 @@ func (t *Table) checkReplace(ctx context.Context, s *session) error {
 	return nil
 }
 
-// checkAdd fails if the table has more of the job's commits than the job knows of. A retry was then stopped after its
-// commit, and only a key would keep its rows from being added twice.
+// checkAdd fails if the table has more commits of this job than the job knows of. This happens if a retry was
+// stopped after its commit. Without a key, its rows would then be added twice.
 func (t *Table) checkAdd(ctx context.Context, s *session) error {
 	if t.draft != nil || len(t.to.GetKey()) > 0 { // a bookmark knows its commits
 		return nil
@@ -84,8 +85,9 @@ func (t *Table) checkAdd(ctx context.Context, s *session) error {
 	return err
 }
 
-// deleteEarlier deletes the rows that are left of the job's earlier commits. It refuses if the commit has skipped
-// some of the result's rows, because those may be among them. After an error the caller rolls back.
+// deleteEarlier deletes the remaining rows of the job's earlier commits. It refuses if this commit has skipped
+// some of the result's rows, because the rows to delete may include their only copies. After an error the caller
+// rolls back.
 func (t *Table) deleteEarlier(ctx context.Context, s *session, earlier receipt, skipped bool) error {
 	own := s.table() + " WHERE " + isOwn
 	left, err := s.count(ctx, own, earlier.transactions)
@@ -110,8 +112,8 @@ func (t *Table) deleteEarlier(ctx context.Context, s *session, earlier receipt, 
 	return err
 }
 
-// replace puts the winners' rows in place of the job's earlier rows. With a key, rows are updated, so that they
-// keep their other columns. The earlier rows that are left then have keys that the result has lost.
+// replace replaces the job's earlier rows with the winners' rows. With a key, rows are updated, so that they keep
+// their other columns. Any earlier rows that remain after the update have keys that are no longer in the result.
 func (t *Table) replace(ctx context.Context, s *session, d destination, winners string, earlier receipt) (receipt, error) {
 	if len(d.key) == 0 {
 		if err := t.deleteEarlier(ctx, s, earlier, false); err != nil {
@@ -131,8 +133,9 @@ func (t *Table) replace(ctx context.Context, s *session, d destination, winners 
 	return receipt{rows: written, updated: both.updated}, err
 }
 
-// mayUpdateOthers returns receipt.updated for a commit of the winners' rows. Only a retry needs the answer, which
-// costs a join. IN finds no key with a NULL, so all such keys count as one.
+// mayUpdateOthers reports whether committing the winners' rows may update rows of other writers; see
+// receipt.updated. The check costs a join, so it is skipped, and returns true, unless a retry needs the answer. IN
+// doesn't match keys that contain NULL, so all such keys count as equal.
 func (t *Table) mayUpdateOthers(ctx context.Context, s *session, key []column, winners string, own receipt) (bool, error) {
 	if isNeeded := t.retriable || t.repair == workpb.Repair_REPAIR_REPLACE; own.updated || !isNeeded {
 		return true, nil

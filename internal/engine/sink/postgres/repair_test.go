@@ -18,7 +18,8 @@ func commit(t *testing.T, table *Table, values ...string) error {
 	return err
 }
 
-// Neither the attempts nor a late planner of the first plan reach the staging table of a restart.
+// Neither the first plan's attempts nor a late planner of that plan can touch the staging table of the restarted
+// job.
 func restart(t *testing.T, db *Table) {
 	first, job := planned(t, db.to, "restart"), jobOf(db.to, "restart")
 	query(t, db, "ALTER TABLE "+first.staging+" ADD v bigint")

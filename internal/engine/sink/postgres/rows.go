@@ -11,15 +11,16 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// rows gathers rows of one schema, and copies them to the database. All rows of jobs and streams take this way.
+// rows gathers rows of one schema, and copies them to the database. Both jobs and streams write all their rows
+// with it.
 //
-// They are in COPY's text format, where no value can look like the end marker `\.`. The CSV format can't escape
-// that marker. The binary format needs the table's exact types.
+// The rows are in COPY's text format, where no value can look like the end marker `\.`. The CSV format can't
+// escape that marker. The binary format needs the table's exact types.
 type rows struct {
 	destination
 	session     *session
 	note        func(*pb.Note) // may be nil
-	conversions []*conversion  // for each column; nil if it keeps every value
+	conversions []*conversion  // one per column; nil if the column changes no value
 	text        []byte
 	offsets     []int // row i is text[offsets[i]:offsets[i+1]]
 }

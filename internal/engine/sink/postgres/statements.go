@@ -41,7 +41,7 @@ func (s *session) exec(ctx context.Context, statements string, args ...any) erro
 // endIfFrozen lets the server end a transaction, and so free its locks, if this worker freezes between two statements.
 const endIfFrozen = "SET LOCAL idle_in_transaction_session_timeout = '30s'"
 
-// locked runs a function in a transaction that holds the lock of a name.
+// locked runs a function in a transaction that holds the advisory lock for name.
 func (s *session) locked(ctx context.Context, name string, do func() error) error {
 	const begin = "BEGIN ISOLATION LEVEL READ COMMITTED; " + endIfFrozen
 	return pgx.BeginTxFunc(ctx, s.conn, pgx.TxOptions{BeginQuery: begin}, func(pgx.Tx) error {
@@ -52,7 +52,7 @@ func (s *session) locked(ctx context.Context, name string, do func() error) erro
 	})
 }
 
-// lock takes the lock of a name, until the transaction ends.
+// lock takes the advisory lock for name, and holds it until the transaction ends.
 func (s *session) lock(ctx context.Context, name string) error {
 	_, err := s.conn.Exec(ctx, "SELECT pg_advisory_xact_lock(hashtext('millrace'), hashtext(lower($1)))", name)
 	return err
@@ -64,7 +64,7 @@ func (s *session) finds(ctx context.Context, query string, args ...any) (found b
 	return found, err
 }
 
-// count counts the rows of a query, which begins after FROM.
+// count returns the number of rows of a query. The argument from is the query's text after FROM.
 func (s *session) count(ctx context.Context, from string, args ...any) (rows int64, err error) {
 	err = s.conn.QueryRow(ctx, "SELECT count(*) FROM "+from, args...).Scan(&rows)
 	return rows, err
@@ -86,8 +86,8 @@ func (s *session) columns(ctx context.Context, table string) ([]column, error) {
 }
 
 // merge returns the statement that upserts each key's first row in the given order. It sorts by key, so that
-// concurrent jobs don't deadlock. A row with only key columns is rewritten too, so that an earlier job's retry no
-// longer takes it for its own: see receipt. Any deletes come before it, in statements of their own.
+// concurrent jobs don't deadlock. It also rewrites rows that have only key columns, so that a retry of an earlier
+// job no longer counts them as its own; see receipt. Deletes are separate statements that run before the upsert.
 func (s *session) merge(from string, d destination, order string) string {
 	var set []string
 	for _, c := range d.stored() {
@@ -115,7 +115,7 @@ func (s *session) create(ctx context.Context, d destination) error {
 		parts = append(parts, c.definition())
 	}
 	if len(d.key) > 0 {
-		unique := "UNIQUE NULLS NOT DISTINCT" // a group may be NULL
+		unique := "UNIQUE NULLS NOT DISTINCT" // a GROUP BY key may be NULL
 		major, _, _ := strings.Cut(s.conn.PgConn().ParameterStatus("server_version"), ".")
 		if version, _ := strconv.Atoi(major); 0 < version && version < 15 {
 			unique = "PRIMARY KEY" // these versions lack NULLS NOT DISTINCT
@@ -130,8 +130,8 @@ func (d destination) addKeyNotNull() string {
 	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNull, nameList(d.key))
 }
 
-// refusesNullKeys reports whether the table exists, and its key's index can't find a key with a NULL. Such rows
-// would be merged within a commit, and added again by the next one.
+// refusesNullKeys reports whether the table exists and its unique index can't match keys that contain NULL. Rows
+// with such keys must be refused: they would be merged within one commit, but added again by the next commit.
 func (s *session) refusesNullKeys(ctx context.Context, key []column) (refuses bool, err error) {
 	if len(key) > 0 { // PostgreSQL 14 lacks the column, so it is read from JSON
 		err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)

@@ -21,8 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Table is the sink for a table. The methods of sink.Sink share one connection. Check, and each method that stages
-// or places a result, has its own.
+// Table is the sink for a table. The methods of sink.Sink share one connection, except for Check. Check and each
+// method that stages or places a result open their own connection.
 type Table struct {
 	session
 	epochs
@@ -69,7 +69,7 @@ func (t *Table) overwrites() bool {
 	return t.to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE && t.repair == workpb.Repair_REPAIR_UNSPECIFIED
 }
 
-// outage is how long a planned job waits for a database that restarts, or has no free connection.
+// outage is how long a planned job waits for a database that is restarting or has no free connection.
 const outage = time.Minute
 
 // open connects to the database. It keeps trying for the given time.
@@ -131,7 +131,7 @@ func (t *Table) CheckColumns(ctx context.Context, names []string) error {
 	})
 }
 
-// check is Check for a table that exists.
+// check does the work of Check for an existing table.
 func (t *Table) check(ctx context.Context, s *session, existing []column) error {
 	switch err := s.checkIndex(ctx, existing); {
 	case err != nil:
@@ -167,8 +167,9 @@ func (s *session) checkIndex(ctx context.Context, existing []column) error {
 // restartSuffix ends the marker of a job that has started again.
 const restartSuffix = "-restarted"
 
-// Mark creates the staging table and returns its marker, a random text that the table has as its comment. If a job
-// is planned several times, all get the first marker. Only a restart gets a new table, because its types differ.
+// Mark creates the staging table and returns its marker, a random text that is stored as the table's comment. If a
+// job is planned several times, every planner gets the first marker. Only a restarted job gets a new table,
+// because its types differ.
 func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 	err = t.with(ctx, 0, func(s *session) error {
 		return s.locked(ctx, receipts, func() (err error) {
@@ -179,7 +180,7 @@ func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 	return marker, err
 }
 
-// mark is Mark within its transaction.
+// mark does the work of Mark inside a transaction.
 func (t *Table) mark(ctx context.Context, s *session) (string, error) {
 	if err := s.lock(ctx, t.staging); err != nil { // an attempt of the first plan may be adding its columns
 		return "", err
@@ -203,8 +204,8 @@ func (t *Table) mark(ctx context.Context, s *session) (string, error) {
 			return "", err
 		}
 	}
-	// The SELECT fails now, and not at the commit, if the receipts belong to another user.
-	// Row security hides the staged rows from users who get the schema's default privileges.
+	// If another user owns the receipts table, the SELECT makes the job fail now rather than at the commit. Row
+	// security hides the staged rows from users who get the schema's default privileges.
 	return marker, s.exec(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (%[4]s);
 		SELECT FROM %[1]s LIMIT 0;
 		CREATE TABLE %[2]s (_millrace_attempt bigint, _millrace_row bigint) WITH (autovacuum_enabled = false);
@@ -218,7 +219,8 @@ func (t *Table) readMarker(ctx context.Context, s *session) (marker string, err 
 	return marker, err
 }
 
-// stagedColumns returns the result's columns in the planned staging table. It has none before the first attempt.
+// stagedColumns returns the result's columns in the planned staging table. There are none before the first attempt
+// adds them.
 func (t *Table) stagedColumns(ctx context.Context, s *session) ([]column, error) {
 	marker, err := t.readMarker(ctx, s)
 	if err != nil || marker == "" || marker != t.marker {
@@ -229,7 +231,8 @@ func (t *Table) stagedColumns(ctx context.Context, s *session) ([]column, error)
 	return columns[min(2, len(columns)):], err
 }
 
-// checkUnchanged fails unless the table still has the staged columns. Other types could change their values.
+// checkUnchanged fails unless the output table still has the staged columns with the same types. A different type
+// could change the values.
 func (t *Table) checkUnchanged(staged, existing []column) error {
 	for _, c := range staged {
 		if len(existing) > 0 && c != deleteFlag && !slices.Contains(existing, c) {
@@ -256,7 +259,7 @@ func (t *Table) Discard(ctx context.Context) error {
 // drop drops a staging table. It first ends the connections of attempts that still write there, because a frozen
 // worker would hold its lock forever.
 func (s *session) drop(ctx context.Context, staging string) error {
-	// If the user lacks the right to do that, DROP waits.
+	// If the user may not terminate these connections, DROP waits for them.
 	_, _ = s.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_locks WHERE relation = to_regclass($1) AND mode = 'RowExclusiveLock'
 		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`, s.beside(staging))
 	return s.exec(ctx, "SET LOCAL lock_timeout = '10s'; DROP TABLE IF EXISTS %s", s.beside(staging))

@@ -119,7 +119,8 @@ func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputF
 	return "", processor.InputGone("the staging table %s has %d rows of the result, and workers wrote %d: run the job again", t.staging, found, written)
 }
 
-// makeRoom creates, empties or checks the table. Another job may have written there since this one was planned.
+// makeRoom creates or empties the table, or checks it again, because another job may have written to it since this
+// job was planned.
 func (t *Table) makeRoom(ctx context.Context, s *session, d destination) (exists bool, err error) {
 	existing, err := s.columns(ctx, s.table())
 	switch err = cmp.Or(err, t.checkUnchanged(d.columns, existing)); {
@@ -127,9 +128,9 @@ func (t *Table) makeRoom(ctx context.Context, s *session, d destination) (exists
 		return false, err
 	case len(existing) == 0:
 		return true, s.create(ctx, d)
-	case t.overwrites(): // DELETE could cascade into other tables
+	case t.overwrites(): // use TRUNCATE, because DELETE could cascade into other tables
 		return true, s.exec(ctx, "TRUNCATE %s", s.table())
-	case t.repair == workpb.Repair_REPAIR_REPLACE: // the rows must stay as the check finds them
+	case t.repair == workpb.Repair_REPAIR_REPLACE: // the rows must not change after the check
 		if err := s.exec(ctx, "LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE", s.table()); err != nil {
 			return true, err
 		}

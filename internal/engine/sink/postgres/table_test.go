@@ -52,7 +52,7 @@ func wantError(t *testing.T, err error, text string) {
 	}
 }
 
-// Attempts lose, freeze and come late, and commits run at the same time and after a later job.
+// Attempts lose, freeze or arrive late. Commits run concurrently, or after a later job.
 func racesOfJobs(t *testing.T, db *Table) {
 	db.to.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
 	table := planned(t, db.to, "job-1")
@@ -83,7 +83,7 @@ func racesOfJobs(t *testing.T, db *Table) {
 	}
 }
 
-// A commit fails if the table has got rows meanwhile, or if staged rows are gone.
+// A commit fails if rows were added to the table meanwhile, or if staged rows are gone.
 func refusedCommits(t *testing.T, db *Table) {
 	table := planned(t, db.to, "job-2")
 	list, err := stage(t, table, "a", "b")
@@ -177,7 +177,7 @@ func otherEncoding(t *testing.T, db *Table) {
 	}
 }
 
-// No name of a table, a column or a key ends its quotes.
+// Names of tables, columns and keys can't break out of their quotes.
 func hostileNames(t *testing.T, db *Table) {
 	for i, name := range []string{`x"; DROP TABLE t; --`, `x'); DROP TABLE t; --`, `x\"; $1 %s %[2]d $$`, "x\n/* \\"} {
 		table := planned(t, &pb.PostgresSink{Url: db.to.GetUrl(), Table: name, Key: []string{name}}, fmt.Sprint("hostile-", i))

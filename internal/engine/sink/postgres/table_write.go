@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// copyBytes is how much text one COPY sends. Between two, an attempt holds no lock.
+// copyBytes is how much text one COPY sends. An attempt holds no lock between two COPY statements.
 const copyBytes = 4 << 20
 
 // stagedName is the format of OutputFile.aside: an attempt's number in the staging table, and its count of rows.
@@ -61,7 +61,7 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	} else if !slices.Equal(columns, w.columns) {
 		return processor.Fatal("the result's columns differ between its batches: declare them (--columns)")
 	}
-	if w.table.readsTopic { // in other jobs, the key is most likely a group's
+	if w.table.readsTopic { // in other jobs, a NULL key is probably just a GROUP BY group
 		w.table.noteNullKey(w.waiting.destination, batch, w.note)
 	}
 	add, leading := w.waiting.adder(batch), fmt.Appendf(nil, "%d\t", w.attempt)
@@ -100,8 +100,9 @@ func (w *writer) flush() error {
 	return w.table.describe(w.waiting.copy(w.ctx, w.session.beside(w.table.staging), "_millrace_attempt, _millrace_row, ", 0, w.waiting.count()))
 }
 
-// addColumns gives the staging table the result's columns, unless another attempt was first, and returns them. They
-// have the types of the output table if that exists, so that PostgreSQL converts the values in parallel.
+// addColumns adds the result's columns to the staging table, unless another attempt has done so, and returns them.
+// If the output table exists, the columns get its types, so that PostgreSQL converts the values in parallel while
+// the attempts run.
 func (w *writer) addColumns() ([]column, error) {
 	s := w.session
 	existing, err := s.columns(w.ctx, s.table())
@@ -139,7 +140,7 @@ func (w *writer) Finish() (*workpb.Output, error) {
 	return sink.OutputOf(&workpb.OutputFile{Aside: fmt.Sprintf(stagedName, w.attempt, w.rows), Bytes: w.bytes, Worker: w.worker})
 }
 
-// Abandon ends the connection. The rows go with the staging table.
+// Abandon closes the connection. The attempt's rows are dropped with the staging table.
 func (w *writer) Abandon() {
 	if w.session != nil {
 		w.session.Close()

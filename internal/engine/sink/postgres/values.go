@@ -85,7 +85,8 @@ func (r *rows) encoderOf(f arrow.Field, values arrow.Array, c column) valueEncod
 
 // repeatsKey reports whether an object in a JSON text has two keys of the same spelling.
 func repeatsKey(text []byte) bool {
-	keys, starts := make([][]byte, 0, 32), make([]int, 0, 8) // of the open objects, and where each one's keys start
+	// keys holds the keys of the open objects, and starts holds the index of each object's first key.
+	keys, starts := make([][]byte, 0, 32), make([]int, 0, 8)
 	var lastString []byte
 	for i := 0; i < len(text); i++ {
 		switch b := text[i]; {
@@ -114,7 +115,7 @@ func repeatsKey(text []byte) bool {
 	return false
 }
 
-// textEncoder is encoderOf for values that become no array.
+// textEncoder returns the encoder for values that are not written as arrays.
 func (r *rows) textEncoder(f arrow.Field, values arrow.Array, c column) valueEncoder {
 	format.EncoderOptions{Note: r.note}.NoteLostType(c.Name, f)
 	if texts := r.converted(values, c.Name); texts != nil {

@@ -16,7 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// maxBoundBytes limits the bounds of a text, so that documents don't end up in the log.
+// maxBoundBytes limits the length of a text column's minimum and maximum, so that whole documents don't end up in
+// the log.
 const maxBoundBytes = 64
 
 // boundsOf returns the statistics of a file's columns that are not nested.
@@ -33,9 +34,9 @@ func boundsOf(footer *metadata.FileMetaData, columns []lake.Field) map[string]la
 	return all
 }
 
-// columnBounds unites the statistics of a column's row groups. A row group with NaN has none.
+// columnBounds combines the statistics of a column's row groups. A row group that contains NaN has no statistics.
 func columnBounds(footer *metadata.FileMetaData, column int, typ string) (b lake.Bounds, known bool) {
-	var groups []metadata.TypedStatistics // with a value that is not NULL
+	var groups []metadata.TypedStatistics // the row groups with a non-NULL value
 	for i := range footer.NumRowGroups() {
 		chunk, err := footer.RowGroup(i).ColumnChunk(column)
 		if err != nil {
@@ -63,7 +64,7 @@ func columnBounds(footer *metadata.FileMetaData, column int, typ string) (b lake
 		}
 	}
 	b.Min, b.Max = boundText(least, typ), boundText(most, typ)
-	if text, isText := least.(string); isText && b.Min == nil { // a text's start is a lower bound too
+	if text, isText := least.(string); isText && b.Min == nil { // a prefix of the minimum is still a lower bound
 		b.Min = boundText(strings.ToValidUTF8(text[:min(len(text), maxBoundBytes)], ""), typ)
 	}
 	return b, true
@@ -84,7 +85,7 @@ func extremes(stats metadata.TypedStatistics, typ string) (low, high any) {
 	case *metadata.Float64Statistics:
 		return s.Min(), s.Max()
 	case *metadata.ByteArrayStatistics:
-		// A footer lacks an extreme of more than 4 KiB, which then reads as empty.
+		// A footer omits a minimum or maximum longer than 4 KiB, which then reads as empty.
 		if typ == "VARCHAR" && len(s.Max()) > 0 && utf8.Valid(s.Min()) && utf8.Valid(s.Max()) {
 			return string(s.Min()), string(s.Max())
 		}
@@ -96,7 +97,7 @@ func extremes(stats metadata.TypedStatistics, typ string) (low, high any) {
 	return nil, nil
 }
 
-// signed returns the number that some bytes are in big-endian two's complement.
+// signed decodes a big-endian two's complement number.
 func signed(bytes []byte) *big.Int {
 	n := new(big.Int).SetBytes(bytes)
 	if len(bytes) > 0 && bytes[0] >= 0x80 {
@@ -116,7 +117,8 @@ func compare(a, b any) int {
 	return cmp.Compare(a.(string), b.(string))
 }
 
-// boundText returns a result of extremes as a value of a type; nil if the logs have no text for it.
+// boundText formats a result of extremes as a value of the given type. It returns nil if table logs can't
+// represent the value.
 func boundText(value any, typ string) *string {
 	switch v := value.(type) {
 	case string:

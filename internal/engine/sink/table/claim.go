@@ -4,11 +4,11 @@ import (
 	"github.com/millrace/millrace/internal/bookmark"
 )
 
-// claim is a commit's bid for the next epoch of its writer, which is a job or a bookmark. Of all bids that follow one
-// epoch, the table takes one.
+// claim is a commit's request for the next epoch of its writer, which is a job or a bookmark. If several claims
+// follow the same epoch, the table accepts only one.
 //
-// A table keeps one number for each writer, so an epoch has two parts. The upper half counts the commits. The lower
-// half is the stamp of the last one with a result: a job's retry number plus 1, or a markerStamp.
+// A table stores only one number per writer, so an epoch packs two values. The upper half counts the commits. The
+// lower half is the stamp of the last commit that had a result: a job's retry number plus 1, or a markerStamp.
 type claim struct {
 	Writer string
 	After  int64 // -1 for a writer's first commit
@@ -34,7 +34,7 @@ type outcome int
 const (
 	open    outcome = iota // the commit may still be made
 	won                    // the table has the commit
-	lost                   // it will never have it
+	lost                   // the table will never have the commit
 	unknown                // later commits hide the answer, or the table is gone
 )
 
@@ -54,7 +54,8 @@ func (c claim) outcome(last int64) outcome {
 // writerPrefix begins the names under which the table knows Millrace's writers.
 const writerPrefix = "millrace-"
 
-// bookmarkWriter returns the writer of the bookmarks with a name. They replace each other in an output.
+// bookmarkWriter returns the writer name shared by all bookmarks with the given name. Such bookmarks replace each
+// other in an output.
 func bookmarkWriter(name string) string { return writerPrefix + bookmark.Prefix(name) }
 
 // writer returns the name under which a job that ends commits.

@@ -16,8 +16,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// storedTypes has the types in which a new Delta table and a new Iceberg table store DuckDB's types, except for
-// decimals. A value that would change is refused when it is written. An empty name refuses the type.
+// storedTypes maps each DuckDB type, except decimals, to the types that store it in a new Delta table and a new
+// Iceberg table. An empty name means that the format can't store the type. A value that the conversion would
+// change is refused when it is written.
 var storedTypes = map[string]struct{ delta, iceberg string }{
 	"BOOLEAN": {"BOOLEAN", "BOOLEAN"}, "FLOAT": {"FLOAT", "FLOAT"}, "DOUBLE": {"DOUBLE", "DOUBLE"},
 	"TINYINT": {"TINYINT", "INTEGER"}, "SMALLINT": {"SMALLINT", "INTEGER"}, "INTEGER": {"INTEGER", "INTEGER"}, "BIGINT": {"BIGINT", "BIGINT"},
@@ -44,7 +45,8 @@ func (t *Table) newColumns(schema *arrow.Schema) ([]lake.Field, error) {
 	return columns, nil
 }
 
-// newField returns the field that stores a plain one, or else the type in it that the format lacks.
+// newField returns the table field that stores an Arrow field. If the table format can't store the field's type,
+// or a type nested in it, lacked names that type.
 func (t *Table) newField(name string, own arrow.Field) (f lake.Field, lacked string) {
 	f = lake.Field{Name: name, Type: format.FieldType(own)}
 	children := format.ChildrenOf(own)
@@ -75,10 +77,10 @@ func (t *Table) newField(name string, own arrow.Field) (f lake.Field, lacked str
 	return f, ""
 }
 
-// lacksType refuses a column, and names the cast.
+// lacksType returns the error for a column whose type the table format lacks. The message suggests a cast.
 func (t *Table) lacksType(column, typ, lacked string) error {
 	wanted := "VARCHAR"
-	if strings.HasPrefix(lacked, "STRUCT") { // its members have no names
+	if strings.HasPrefix(lacked, "STRUCT") { // the struct's members are unnamed
 		wanted = "JSON"
 	}
 	return processor.Fatal("%s tables lack the type %.100s of the column %q: select CAST(%s AS %.300s) AS %[4]s", t.title(), lacked, column,
@@ -103,12 +105,13 @@ func number(fields []lake.Field, last *int32) {
 	}
 }
 
-// checkPartitions refuses partition columns whose names or values can't name a folder, or differ from reader to reader.
+// checkPartitions refuses partition columns whose names or values can't be used in a folder name, or are
+// interpreted differently by different readers.
 func checkPartitions(columns []lake.Field, partitionBy []string) error {
 	for _, name := range partitionBy {
 		at := indexOf(columns, name)
 		switch {
-		case at < 0: // the step that divides the records says so
+		case at < 0: // the partition step reports the missing column
 		case strings.ContainsAny(name, "/="):
 			return processor.Fatal("a table can't be partitioned by the column %q: rename it without / and =", name)
 		case slices.Contains([]string{"FLOAT", "DOUBLE", "BLOB", "STRUCT", "LIST", "MAP"}, columns[at].Type):
@@ -118,7 +121,7 @@ func checkPartitions(columns []lake.Field, partitionBy []string) error {
 	return nil
 }
 
-// arrowField returns the field in which files store a table's field.
+// arrowField returns the Arrow field that data files use for a table's field.
 func arrowField(f lake.Field) arrow.Field {
 	children := make([]arrow.Field, len(f.Children))
 	for i, child := range f.Children {

@@ -27,8 +27,9 @@ import (
 )
 
 // A job's files are removed only if no commit can ever name them. Place stages a record of its commit, and then
-// checks the staging folder's marker. Discard removes the marker, and then looks for the record. So if it finds none,
-// no Place will commit. If it finds one, a Place may still run, and Discard races it with an empty commit.
+// checks the staging folder's marker. Discard removes the marker, and then looks for the record. So if Discard
+// finds no record, no Place will commit. If it finds a record, a Place may still be running, and Discard races it
+// with an empty commit.
 
 const (
 	// recordName is the record's name in the staging folder.
@@ -37,11 +38,12 @@ const (
 	maxRecordBytes = 1 << 30
 )
 
-// record describes a commit that has begun. Discard reads it, because Discard may have no plan.
+// record describes a commit that has begun. Discard relies on the record, because it may run without a plan.
 type record struct {
 	claim
 	Files []*workpb.OutputFile
-	// Marker is the file that names the commit's bookmark, and Ended has those of the commits that it follows.
+	// Marker is the marker file of the commit's bookmark. Ended lists the marker files that this commit
+	// supersedes.
 	Marker string
 	Ended  []string
 }
@@ -57,7 +59,7 @@ func (t *Table) Mark(ctx context.Context) (string, error) {
 	return t.data().Mark(ctx, "_"+strconv.FormatInt(after, 10))
 }
 
-// recordOf returns the record of a list, which another worker has made.
+// recordOf returns the record for a commit list. The list comes from another worker.
 func (t *Table) recordOf(list *workpb.CommitList) (*record, error) {
 	_, text, _ := strings.Cut(t.job.GetPlan().GetSinkMarker(), "_")
 	after, err := strconv.ParseInt(text, 10, 64)
@@ -107,7 +109,8 @@ func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	return processor.Fatal("the job was given up before its commit to %s: run it again", t.name)
 }
 
-// inDoubt completes the error of a commit whose outcome can't be read. A bookmark's next job finds it out.
+// inDoubt adds advice to the error of a commit whose outcome can't be read. A job with a bookmark needs no advice,
+// because the next job finds out the outcome.
 func (t *Table) inDoubt(err error, r *record) error {
 	if t.draft() != nil || len(r.Files) == 0 {
 		return err
@@ -125,7 +128,8 @@ func (t *Table) changesNothing(list *workpb.CommitList) bool {
 	return len(list.GetFiles()) == 0 && t.planned.GetId() != "" && t.draft() == nil && !replaces
 }
 
-// stage stages a commit's record. Only the first list counts, because its commit may still be under way.
+// stage writes a commit's record to the staging folder. An existing record is never replaced, because its commit
+// may still be under way.
 func (t *Table) stage(ctx context.Context, r *record) error {
 	text, _ := json.Marshal(r) // it has only plain values
 	path := t.data().Staged(recordName)
@@ -185,8 +189,8 @@ func (t *Table) columnsOf(files []*workpb.OutputFile) ([]lake.Field, error) {
 	return columns, nil
 }
 
-// adding returns the change that adds published files to the table as it is now. Columns is nil if there are no
-// files, and the result's columns are unknown.
+// adding returns the change that adds published files to the table as it is now. The argument columns is nil if
+// there are no files and the result's columns are unknown.
 func (t *Table) adding(ctx context.Context, columns []lake.Field, files []*workpb.OutputFile) (_ *lake.Change, err error) {
 	c := &lake.Change{Folder: t.planned.GetFolder(), Columns: columns}
 	for _, name := range t.partitionBy() {
@@ -210,7 +214,8 @@ func (t *Table) adding(ctx context.Context, columns []lake.Field, files []*workp
 
 func (t *Table) partitionBy() []string { return t.job.GetPlan().GetFileEncoding().GetPartitionBy() }
 
-// takes reports whether a change's base takes files with the change's columns. It may have gained columns.
+// takes reports whether the base snapshot of a change accepts files with the change's columns. The snapshot may
+// have additional optional columns.
 func (t *Table) takes(c *lake.Change) bool {
 	theirs, n := c.Base.Columns, len(c.Columns)
 	hasColumns := len(theirs) >= n && slices.EqualFunc(theirs[:n], c.Columns, sameField) &&
@@ -265,7 +270,8 @@ func (t *Table) findFolder(ctx context.Context) (string, error) {
 	return t.log.NewFolder(ctx)
 }
 
-// decide makes sure that a commit is no longer open. It doesn't create a table for that.
+// decide settles an open commit by racing it with an empty commit, and returns the outcome. It doesn't create a
+// missing table to do so.
 func (t *Table) decide(ctx context.Context, c claim) (outcome, error) {
 	s, err := t.current(ctx)
 	if err != nil || s == nil {

@@ -29,8 +29,8 @@ const (
 	trailerBytes = 8
 )
 
-// describeFiles returns published files as the log needs them. Their footers have the statistics, which so don't pass
-// through the coordinator. Reading them also shows that the files are there.
+// describeFiles describes published files for the log. It reads the statistics from the files' footers, so that
+// they don't have to pass through the coordinator. Reading the footers also proves that the files exist.
 func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files []*workpb.OutputFile) ([]*lake.File, error) {
 	folder, err := location.Abs(t.dataPath(t.planned.GetFolder()))
 	if err != nil {
@@ -61,14 +61,15 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 	return described, calls.Wait()
 }
 
-// isWrittenFor reports whether a table's columns have all those of a file. A stream's last epoch may be older than
-// its plan.
+// isWrittenFor reports whether a table has all the columns of a file. A stream's last epoch may have been written
+// before the current plan.
 func isWrittenFor(footer *metadata.FileMetaData, columns []lake.Field) bool {
 	schema, err := pqarrow.FromParquet(footer.Schema, nil, footer.KeyValueMetadata())
 	return err == nil && isPartOf(arrow.Field{Type: arrow.StructOf(schema.Fields()...)}, lake.Field{Type: "STRUCT", Children: columns})
 }
 
-// isPartOf reports whether a file's field is a table's, which may have gained members.
+// isPartOf reports whether a file's field matches a table's field. The table's field may have additional struct
+// members.
 func isPartOf(own arrow.Field, theirs lake.Field) bool {
 	wanted := arrowField(theirs)
 	if len(theirs.Children) == 0 || own.Type.ID() != wanted.Type.ID() {
@@ -103,7 +104,7 @@ func readFooter(ctx context.Context, data sink.TableFolder, file *workpb.OutputF
 	return nil, fs.ErrNotExist
 }
 
-// valuesOf returns the partition values that a file's folders are named after.
+// valuesOf returns the partition values that are encoded in a file's folder names.
 func valuesOf(name string) map[string]*string {
 	values := map[string]*string{}
 	for column, escaped := range format.FolderValues(path.Dir(name)) {

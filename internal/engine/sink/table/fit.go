@@ -19,13 +19,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// fitter gives records the columns of a table. It matches them by name, and changes no value.
+// fitter converts records to the columns of a table. It matches columns by name, and changes no value.
 type fitter struct {
 	table   *Table
-	columns []lake.Field // nil until the first records give a new table its columns
+	columns []lake.Field // for a new table, nil until the first records arrive
 	note    func(*pb.Note)
 
-	own, fitted *arrow.Schema // of the last records, before and after
+	own, fitted *arrow.Schema // the last batch's schema before and after conversion
 	from        []int         // for each of the columns, its index in own; -1 if the records lack it
 }
 
@@ -33,8 +33,9 @@ func (t *Table) newFitter() *fitter {
 	return &fitter{table: t, columns: fromProto(t.planned.GetColumns())}
 }
 
-// Fit returns the table's columns, for a result whose columns are known. It refuses columns that can't fit,
-// whatever their values. MayBeNull reports whether a column of a type may have only NULLs, which fit any type.
+// Fit returns the table's columns, for a result whose columns are known. It refuses a column that can't fit
+// regardless of its values. The function mayBeNull reports whether a column of the given type may consist only of
+// NULLs, which fit any type.
 func (t *Table) Fit(result []*workpb.Column, mayBeNull func(typ string) bool) ([]*workpb.LakeField, error) {
 	f := t.newFitter()
 	if err := f.match(format.SchemaOf(result)); err != nil {
@@ -103,7 +104,8 @@ func newMember(own []arrow.Field, theirs []lake.Field) string {
 	return ""
 }
 
-// misfit refuses the result's type for column i. The detail describes a value.
+// misfit returns the error for a result type that doesn't fit column i. The argument detail describes the
+// offending value.
 func (f *fitter) misfit(i int, detail string) error {
 	name, wanted := f.columns[i].Name, format.FieldType(f.fitted.Field(i))
 	return processor.Fatal("the column %.60q is %.200s in the table %s, but %.200s in the result%s: if values may change, select CAST(%s AS %.200[2]s) AS %[6]s",
@@ -135,8 +137,8 @@ func (f *fitter) fit(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	return array.NewRecordBatch(f.fitted, columns, batch.NumRows()), nil
 }
 
-// checkValues refuses the values that the table can't have. A commit would be too late for a stream, whose epoch is
-// decided by then.
+// checkValues refuses values that the table can't hold. A stream can't leave this check to the table's commit,
+// because its epoch is already committed by then.
 func (f *fitter) checkValues(c lake.Field, values arrow.Array) error {
 	if hasForbiddenNull(c, values, 0, values.Len()) {
 		return processor.Fatal("the table %s allows no NULL in the column %.60q, or in a part of it: filter such rows out, or use coalesce()", f.table.name, c.Name)
@@ -157,7 +159,8 @@ func (t *Table) isPartition(column string) bool {
 	return slices.ContainsFunc(t.partitionBy(), func(name string) bool { return sqlname.Equal(name, column) })
 }
 
-// mayNamePartition reports whether readers get a value back from the log. Delta reads an empty text as NULL.
+// mayNamePartition reports whether a partition value survives a round trip through the log. For example, Delta
+// reads an empty text as NULL.
 func (t *Table) mayNamePartition(values arrow.Array, row int) bool {
 	switch c := values.(type) {
 	case *array.String:
@@ -170,7 +173,7 @@ func (t *Table) mayNamePartition(values arrow.Array, row int) bool {
 	return true
 }
 
-// hasForbiddenNull reports whether the rows [from, to) have NULL in a required field, other than below a NULL.
+// hasForbiddenNull reports whether the rows [from, to) have NULL in a required field whose parent is not NULL.
 func hasForbiddenNull(f lake.Field, values arrow.Array, from, to int) bool {
 	if !mayForbid(f, values) {
 		return false
@@ -200,7 +203,7 @@ func mayForbid(f lake.Field, values arrow.Array) bool {
 	return f.Required && values.NullN() > 0
 }
 
-// partOf returns the values of a nested column's child, and those of them that belong to a row.
+// partOf returns a child array of a nested column, and the range [from, to) of its values that belong to a row.
 func partOf(values arrow.Array, child, row int) (inner arrow.Array, from, to int) {
 	if structs, ok := values.(*array.Struct); ok {
 		return structs.Field(child), row, row + 1
@@ -224,7 +227,7 @@ func (w *writer) OnNote(tell func(*pb.Note)) { w.fitter.note = tell }
 
 // WriteRecords implements sink.Writer.
 func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
-	if batch.NumRows() == 0 { // its columns may be made up
+	if batch.NumRows() == 0 { // an empty batch may have placeholder columns
 		return nil
 	}
 	fitted, err := w.fitter.fit(batch)

@@ -23,8 +23,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// markersFolder lies beside the data files. A bookmark's marker doesn't fit into an epoch, so each commit first
-// creates a file there that is named after its marker. The file counts while the log has the marker's stamp.
+// markersFolder is the folder of marker files, beside the data files. A bookmark's marker doesn't fit into an
+// epoch number, so each commit first creates a file here that is named after its marker. The file is valid while
+// the log has the marker's stamp.
 const markersFolder = "_bookmarks"
 
 func markerName(m *workpb.BookmarkMarker) string {
@@ -41,7 +42,8 @@ func (t *Table) isOwnMarker(m *workpb.BookmarkMarker) bool {
 	return proto.Equal(m, t.draft().GetMarker())
 }
 
-// checkMarkerNames refuses a record that would remove other files as markers.
+// checkMarkerNames refuses a record whose marker names are not marker files, because the commit may remove these
+// files.
 func (t *Table) checkMarkerNames(r *record) error {
 	for _, name := range append(slices.Clone(r.Ended), r.Marker) {
 		if text, ok := strings.CutPrefix(name, markersFolder+"/"); name != "" && (!ok || bookmark.ParseMarker(text) == nil) {
@@ -51,7 +53,7 @@ func (t *Table) checkMarkerNames(r *record) error {
 	return nil
 }
 
-// proposeMarker creates the file of the job's marker, if the table is still as the planner has found it.
+// proposeMarker creates the job's marker file, if the table is still in the state that the planner found.
 func (t *Table) proposeMarker(ctx context.Context, c *lake.Change) error {
 	d := t.draft()
 	if d == nil {
@@ -78,7 +80,7 @@ func (t *Table) markerPath(folder string, m *workpb.BookmarkMarker) string {
 	return location.Join(t.dataPath(folder), markerName(m))
 }
 
-// filesAt returns the number in a marker's file: the data files that its bookmark has added, and not replaced.
+// filesAt returns the number stored in a marker file: how many data files the bookmark has added and not replaced.
 func (t *Table) filesAt(ctx context.Context, folder string, m *workpb.BookmarkMarker) (int, error) {
 	text, err := t.read(ctx, t.markerPath(folder, m))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -93,7 +95,7 @@ func (t *Table) filesAt(ctx context.Context, folder string, m *workpb.BookmarkMa
 	return files, nil
 }
 
-// listMarkers returns the markers that have a file, whether they count or not.
+// listMarkers returns all markers that have a file, including markers that are not valid.
 func (t *Table) listMarkers(ctx context.Context, folder string) (all []*workpb.BookmarkMarker, _ error) {
 	for entry, err := range lake.In(t.roots).List(ctx, location.Join(t.dataPath(folder), markersFolder), "") {
 		if err != nil {

@@ -44,7 +44,8 @@ func (t *Table) replacePlanned(ctx context.Context, c *lake.Change, part lake.Re
 	return err
 }
 
-// split returns the files of a snapshot, which may be nil, that one of some owners has written, and the others.
+// split divides the files of a snapshot into the files written by any of the owners, and all others. The snapshot
+// may be nil.
 func (t *Table) split(ctx context.Context, s *lake.Snapshot, owners []string) (own, others []*lake.File, _ error) {
 	if s == nil {
 		return nil, nil, nil
@@ -61,8 +62,8 @@ func (t *Table) split(ctx context.Context, s *lake.Snapshot, owners []string) (o
 	return own, others, nil
 }
 
-// earlierTotals returns the files with a bookmark's totals. It fails unless the table has them as they were written,
-// because other files may then hold a part of them.
+// earlierTotals returns the files that hold a bookmark's totals. It fails if these files have changed since they
+// were written, because other files may then hold a part of the totals.
 func (t *Table) earlierTotals(ctx context.Context, s *lake.Snapshot) ([]*lake.File, error) {
 	written, err := t.filesAt(ctx, t.planned.GetFolder(), t.draft().GetFound())
 	if err != nil {
@@ -76,15 +77,16 @@ func (t *Table) earlierTotals(ctx context.Context, s *lake.Snapshot) ([]*lake.Fi
 	return own, err
 }
 
-// unchanged returns the files of a snapshot that one of some owners has written, and that have all their rows.
+// unchanged returns the files of a snapshot that were written by any of the owners and have no deleted rows.
 func (t *Table) unchanged(ctx context.Context, s *lake.Snapshot, owners []string) ([]*lake.File, error) {
 	own, _, err := t.split(ctx, s, owners)
 	return slices.DeleteFunc(own, func(f *lake.File) bool { return len(f.Deletes) > 0 }), err
 }
 
-// checkEarlierCommits refuses to plan a job whose rows the table has, although its coordinator doesn't know that.
+// checkEarlierCommits refuses to plan a job if the table already has rows of the job that the coordinator doesn't
+// know about.
 func (t *Table) checkEarlierCommits(ctx context.Context) error {
-	if t.job.GetSpec().GetIncremental() { // its bookmark decides
+	if t.job.GetSpec().GetIncremental() { // the bookmark tracks the commits
 		return nil
 	}
 	last, err := t.lastEpoch(ctx, t.writer())
@@ -95,7 +97,8 @@ func (t *Table) checkEarlierCommits(ctx context.Context) error {
 	return processor.Fatal("the table %s has the rows of this job's last try, which was stopped after its commit: another try would double them", t.name)
 }
 
-// commitNames returns the owners of the files that a job's earlier commits have written, and the number of those files.
+// commitNames returns the names of a job's earlier commits, which identify their files, and the total number of
+// these files.
 func (t *Table) commitNames() (owners []string, files int64) {
 	for _, c := range t.job.GetCommits() {
 		owners, files = append(owners, sink.CommitName(t.job.GetJobId(), c.GetRetry())), files+c.GetFiles()
@@ -117,8 +120,9 @@ func (t *Table) earlierFiles(ctx context.Context, s *lake.Snapshot) ([]*lake.Fil
 	return own, err
 }
 
-// checkPartitionsAreOwn refuses a retry that adds to a partition whose rows are all another writer's. They may be
-// older than the job, which has set all of its own aside, or newer.
+// checkPartitionsAreOwn refuses a retry that adds to a partition that has only rows of other writers. The retry
+// can't tell whether these rows are newer than the job, or are older and remain because the job set aside all its
+// records for the partition.
 func (t *Table) checkPartitionsAreOwn(ctx context.Context, c *lake.Change) error {
 	owners, _ := t.commitNames()
 	own, others, err := t.split(ctx, c.Base, owners)

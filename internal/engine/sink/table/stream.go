@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// stream returns the sink that decides a stream's epochs.
+// stream returns the sink that commits a stream's epochs.
 func (t *Table) stream() sink.Gatherer {
 	if t.epochs == nil {
 		t.epochs = t.data().Epochs(streamLog{t})
@@ -58,7 +58,8 @@ type streamLog struct{ *Table }
 
 func (l streamLog) writer() string { return writerPrefix + "stream-" + sink.WriterOf(l.job) }
 
-// LastEpoch implements sink.TableLog. It refuses a table that was set back, because the stream's mark was not.
+// LastEpoch implements sink.TableLog. It refuses a table that was rolled back, because the stream's mark was not
+// rolled back with it.
 func (l streamLog) LastEpoch(ctx context.Context) (int64, error) {
 	last, err := l.lastEpoch(ctx, l.writer())
 	if err != nil || last < 0 {

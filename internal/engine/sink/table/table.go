@@ -1,5 +1,6 @@
-// Package table is the sink of Delta and Iceberg tables. It gives records the table's columns, and decides which
-// files a commit adds, replaces and gives up. Package sink writes the files, and package lake the log.
+// Package table is the sink for Delta and Iceberg tables. It converts records to the table's columns, and decides
+// which files a commit adds, replaces and discards. Package sink writes the files, and package lake writes the
+// log.
 package table
 
 import (
@@ -47,7 +48,8 @@ func Known(job *workpb.JobContext) pb.Format {
 	return jobspec.TableFormat(job.GetSpec().GetSink())
 }
 
-// Detect returns the format of an output, if it is a table. It reports no error, because a folder's own checks do.
+// Detect returns the format of an output, if it is a table. It ignores errors, because the folder's own checks
+// report them.
 func Detect(ctx context.Context, r *roots.Roots, to *pb.Sink) pb.Format {
 	if named := jobspec.TableFormat(to); named != pb.Format_FORMAT_UNSPECIFIED || to.GetFiles() == nil {
 		return named
@@ -104,8 +106,9 @@ func (t *Table) lastEpoch(ctx context.Context, writer string) (int64, error) {
 	return t.log.Committed(ctx, writer)
 }
 
-// dataPath returns the folder for the data files of a table in a folder. A Delta table's comes from the spec,
-// because the plan is another worker's. It may be relative, which on a host means the user's machine.
+// dataPath returns the folder for the data files, given the table's folder. For a Delta table it uses the path in
+// the spec, because the plan comes from another worker. That path may be relative; on a host, it then refers to
+// the user's machine.
 func (t *Table) dataPath(folder string) string {
 	if t.isIceberg() {
 		return location.Join(folder, "data")
@@ -120,7 +123,7 @@ func (t *Table) dataIn(folder string) sink.TableFolder {
 // data returns the folder for the data files of a planned job.
 func (t *Table) data() sink.TableFolder { return t.dataIn(t.planned.GetFolder()) }
 
-// Describe returns the table as it is now, and its partition columns. It refuses one that can't be written to.
+// Describe returns the table as it is now, and its partition columns. It refuses a table that can't be written to.
 func (t *Table) Describe(ctx context.Context) (_ *workpb.OutputTable, partitionBy []string, _ error) {
 	s, err := t.current(ctx)
 	if err != nil {
@@ -139,7 +142,8 @@ func (t *Table) Describe(ctx context.Context) (_ *workpb.OutputTable, partitionB
 	return &workpb.OutputTable{Folder: folder}, nil, err
 }
 
-// checkUnused refuses to make a Delta table of a folder with other files. A vacuum would delete them.
+// checkUnused refuses to create a Delta table in a folder that holds other files, because a vacuum would delete
+// them.
 func (t *Table) checkUnused(ctx context.Context, folder string) error {
 	if err := source.CheckUnmanaged(ctx, t.roots, location.Dir(folder)); err != nil {
 		return err
@@ -172,7 +176,7 @@ func (t *Table) Check(ctx context.Context) error {
 	return cmp.Or(err, t.checkEmpty(ctx, s))
 }
 
-// checkEmpty refuses a table with rows, unless the job says what happens to them. The snapshot may be nil.
+// checkEmpty refuses a table that has rows, unless the job says what to do with them. The snapshot may be nil.
 func (t *Table) checkEmpty(ctx context.Context, s *lake.Snapshot) error {
 	if sink.ModeOf(t.job) != pb.IfExists_IF_EXISTS_UNSPECIFIED {
 		return nil
@@ -206,7 +210,7 @@ func (t *Table) Begin(ctx context.Context, worker, attempt string, _ []*workpb.S
 	return &writer{TableWriter: files, fitter: t.newFitter()}, nil
 }
 
-// List implements sink.Target. The list's Remove has the markers of the bookmarks that the commit ends.
+// List implements sink.Target. The list's Remove field names the markers of the bookmarks that the commit ends.
 func (t *Table) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	list := &workpb.CommitList{Files: files}
 	if found := t.draft().GetFound(); found != nil {

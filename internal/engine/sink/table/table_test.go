@@ -108,7 +108,8 @@ func (l lab) run(job *workpb.JobContext, rows int) {
 	l.check(tableOf(job).Place(l.Context(), list))
 }
 
-// want checks the numbers of rows in the table's files, and how many more data files and staged files its folder has.
+// want checks the number of rows in each of the table's files. It also checks that the folder has `others` data
+// files that the table doesn't use, and no staged files.
 func (l lab) want(others int, rows ...int64) {
 	l.Helper()
 	t := tableOf(l.job("reader", 0))
@@ -151,7 +152,7 @@ func (l lab) interrupt(job *workpb.JobContext, commit func(do func() error) erro
 	return t
 }
 
-// discard is Discard as an expired record calls it, without a plan.
+// discard calls Discard without a plan, as the cleanup of an expired record does.
 func (l lab) discard(job *workpb.JobContext) {
 	l.Helper()
 	l.check(tableOf(&workpb.JobContext{JobId: job.GetJobId(), Retry: job.GetRetry(), Spec: job.GetSpec()}).Discard(l.Context()))
@@ -194,7 +195,7 @@ func TestDiscardRemovesOnlyFilesThatNoCommitNames(t *testing.T) {
 	})
 }
 
-// unreachable is a log that makes a commit, and then answers no more.
+// unreachable is a log that makes a commit, and then stops answering.
 type unreachable struct{ lake.Committer }
 
 func (unreachable) Committed(context.Context, string) (int64, error) { return 0, fs.ErrClosed }
@@ -275,7 +276,7 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 		l.fails(sinktest.Commit(ctx, slow, job, list), "")
 		l.want(0, 1)
 
-		// It finds a commit that the store doesn't know yet.
+		// The next job's planner finds a commit that the store doesn't know yet.
 		job, list = begin(own, 4)
 		slow.SinkOf = func(job *workpb.JobContext) sink.Sink {
 			return l.interrupt(job, func(commit func() error) error { defer wantNext(own, "3"); return commit() })

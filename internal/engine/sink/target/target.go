@@ -1,4 +1,4 @@
-// Package target chooses the sink that a job asks for. It is apart from package sink, which the sinks import.
+// Package target chooses the sink that a job asks for. It is separate from package sink to avoid an import cycle.
 package target
 
 import (
@@ -45,7 +45,8 @@ func Staging(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.
 	return nil
 }
 
-// Discard removes what an ended job has staged, if anything. Without its plan, a folder may be a Delta table.
+// Discard removes what an ended job has staged, if anything. If the job has no plan, Discard allows for the output
+// folder being a Delta table.
 func Discard(ctx context.Context, r *roots.Roots, rules *network.Rules, job *workpb.JobContext) error {
 	to := Staging(r, rules, job)
 	if to == nil {
@@ -70,15 +71,16 @@ func prefixOf(job *workpb.JobContext) string {
 	return ""
 }
 
-// senderOf returns the name of a job's mark. A stream has one mark, and a job that ends has one for each result.
+// senderOf returns the name under which a job's mark is stored. A stream has one mark, and a finite job has one
+// mark per result.
 func senderOf(job *workpb.JobContext) string {
 	switch {
 	case job.GetSpec().GetFollow() != nil:
 		return sink.WriterOf(job)
 	case prefixOf(job) != "":
 		return prefixOf(job)
-	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED: // a run that has lost the end of its log plans the same retry again
+	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED: // a run that lost the end of its log plans the same retry again
 		return fmt.Sprintf("%s-retry-%d", job.GetJobId(), job.GetRetry())
 	}
-	return job.GetJobId() + "-" + job.GetPlan().GetSinkMarker() // IDs alone can repeat in years of runs
+	return job.GetJobId() + "-" + job.GetPlan().GetSinkMarker() // job IDs alone can repeat over the years
 }

@@ -47,7 +47,8 @@ func (k *Kafka) appendAvro(ctx context.Context, messages []*kgo.Record, batch ar
 	return messages, nil
 }
 
-// prefixOf returns the prefix of messages with a schema. An outage fails the commit like that of the brokers.
+// prefixOf returns the bytes that precede each message with the given schema. A registry outage fails the commit,
+// just as a broker outage does.
 func (k *Kafka) prefixOf(ctx context.Context, avro string) ([]byte, error) {
 	if prefix := k.prefixes[avro]; prefix != nil {
 		return prefix, nil

@@ -36,7 +36,8 @@ const (
 	maxBatchBytes = 64 << 20
 	// batchOverhead is the room for the headers around one message, in bytes.
 	batchOverhead = 128
-	// epochRecords limits a transaction of a job that ends, because consumers wait for its end.
+	// epochRecords limits the records in one transaction of a finite job, because consumers can't read them until
+	// the transaction ends.
 	epochRecords = 20_000
 	// transactionTime is how long the brokers keep a transaction open.
 	transactionTime = time.Minute
@@ -51,21 +52,21 @@ type Kafka struct {
 	Network *network.Rules
 	// Job identifies the writer.
 	Job string
-	// Bookmark is the bookmark.Prefix of an incremental job, and then determines Job.
+	// Bookmark is the bookmark.Prefix of an incremental job. If it is set, Job is derived from it.
 	Bookmark string
-	// Ends means that the job is no stream, and so fails if the brokers don't answer.
+	// Ends means that the job is finite. Unlike a stream, it fails if the brokers don't answer.
 	Ends bool
 
 	// clients take turns, because a broker delays a client's next transaction for a while after a commit.
 	clients  [2]*kgo.Client
 	turn     int
-	limit    int               // bytes in a batch for the topic
-	base     []byte            // of the last committed mark
-	prefixes map[string][]byte // of the messages, by their Avro schema
+	limit    int               // the topic's maximum batch size, in bytes
+	base     []byte            // the base of the last committed mark
+	prefixes map[string][]byte // the message prefix for each Avro schema
 	sink.Rejects
 }
 
-// Check fails if the job may not write to the topic, or if the brokers of a job that ends don't answer.
+// Check fails if the job may not write to the topic. For a finite job, it also fails if the brokers don't answer.
 func (k *Kafka) Check(ctx context.Context) error {
 	if err := cmp.Or(k.checkTopic(), k.checkRegistry()); err != nil || !k.Ends {
 		return err
@@ -120,8 +121,8 @@ func (k *Kafka) keyIn(names []string) (int, error) {
 // EpochRecords implements sink.Receiver.
 func (k *Kafka) EpochRecords() int64 { return epochRecords }
 
-// Fence aborts the transactions of the job's earlier writers, and only then reads the last mark, since
-// one of theirs could still commit.
+// Fence aborts the transactions of the job's earlier writers, and then reads the last mark. In the other order, an
+// earlier writer could still commit a newer mark.
 func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
 	if err := k.prepare(ctx); err != nil {
 		return nil, err
@@ -141,7 +142,7 @@ func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
 	return k.last(ctx, math.MaxInt64)
 }
 
-// prepare makes sure that the topic and that of the marks exist.
+// prepare makes sure that the output topic and the marks topic exist.
 func (k *Kafka) prepare(ctx context.Context) error {
 	if err := k.checkTopic(); err != nil {
 		return err
@@ -163,7 +164,7 @@ func (k *Kafka) prepare(ctx context.Context) error {
 // readLimit finds the largest batch that the topic accepts.
 func (k *Kafka) readLimit(ctx context.Context, client *kgo.Client) {
 	k.limit = defaultBatchBytes
-	topics, _ := kadm.NewClient(client).DescribeTopicConfigs(ctx, k.To.GetTopics()[0]) // the user may lack the right
+	topics, _ := kadm.NewClient(client).DescribeTopicConfigs(ctx, k.To.GetTopics()[0]) // the user may lack the permission
 	for _, topic := range topics {
 		for _, config := range topic.Configs {
 			if n, err := strconv.Atoi(config.MaybeValue()); err == nil && config.Key == "max.message.bytes" {
@@ -228,8 +229,8 @@ func (k *Kafka) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	return nil
 }
 
-// firstError returns the error of a transaction's messages. It names all topics that were denied, because older
-// brokers deny them together.
+// firstError returns the first error among a transaction's messages. For a denial it names all denied topics,
+// because older brokers deny all topics of a transaction together.
 func firstError(results kgo.ProduceResults) error {
 	var denied []string
 	for _, r := range results {
@@ -243,8 +244,9 @@ func firstError(results kgo.ProduceResults) error {
 	return results.FirstErr()
 }
 
-// limitTransaction returns the context for one transaction. It outlasts ctx by stopTime, because an open transaction
-// blocks the topic's consumers. Its end closes the client, which would wait forever for a dead broker's answer.
+// limitTransaction returns the context for one transaction. It ends stopTime later than ctx, because a transaction
+// that is left open blocks the topic's consumers. If the context expires, the client is closed, since it would
+// otherwise wait forever for a dead broker.
 func limitTransaction(ctx context.Context, client *kgo.Client) (_ context.Context, done func()) {
 	limited, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), transactionTime, errors.New("the brokers don't answer"))
 	keepClient := context.AfterFunc(limited, client.Close)

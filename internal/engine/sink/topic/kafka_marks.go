@@ -22,12 +22,12 @@ import (
 // is cut into chunks with the keys JOB/0, JOB/1 and so on, which the head's headers list.
 const marks = "millrace-progress"
 
-// marksRights are the rights that a writer needs on the marks.
+// marksRights are the permissions that a writer needs on the marks topic.
 const marksRights = "Read and Write on the topic " + marks
 
-// createMarks creates the topic, unless it exists. It looks first, because few users may create topics. Each start
-// reads all of the topic, and Kafka compacts only closed segments, so it asks for small ones. Some hosted services
-// refuse that.
+// createMarks creates the marks topic, unless it exists. It checks for the topic first, because few users may
+// create topics. It asks for small segments, because every job reads the whole topic when it starts, and Kafka
+// compacts only closed segments. Some hosted services refuse this setting.
 func createMarks(ctx context.Context, client *kgo.Client) error {
 	_, err := idOf(ctx, client, marks, false)
 	if !errors.Is(err, kerr.UnknownTopicOrPartition) {
@@ -47,10 +47,12 @@ func createMarks(ctx context.Context, client *kgo.Client) error {
 	return fmt.Errorf("make the topic %s: %w", marks, err)
 }
 
-// partitioner sends marks to partition 0, since an operator may have created their topic with several.
+// partitioner sends marks to partition 0, because an operator may have created the marks topic with several
+// partitions.
 type partitioner struct{}
 
-// ForTopic returns the client's default for results, which hashes keys as Java's client does.
+// ForTopic returns the partitioner for a topic. Results use the client's default, which hashes keys as Java's
+// client does.
 func (partitioner) ForTopic(topic string) kgo.TopicPartitioner {
 	if topic == marks {
 		return kgo.ManualPartitioner().ForTopic(topic)
@@ -78,7 +80,8 @@ const commitTime = 3 * time.Second
 // Last returns the last mark of the job.
 func (k *Kafka) Last(ctx context.Context) ([]byte, error) { return k.last(ctx, commitTime) }
 
-// last waits for an open transaction at most for the patience, and then takes it as aborted.
+// last returns the job's last mark. If a transaction is still open after the duration patience, last treats it as
+// aborted.
 func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error) {
 	if err := k.checkTopic(); err != nil {
 		return nil, err
@@ -105,8 +108,8 @@ func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error
 	return sink.JoinMark(head, slices.Concat(base...)), nil
 }
 
-// scanMarks visits the job's committed messages. It reads uncommitted ones too and follows their transactions itself.
-// Otherwise the open transaction of a frozen job would hide the later messages of all jobs.
+// scanMarks visits the job's committed messages. It also reads uncommitted messages, and tracks their transactions
+// itself. Otherwise the open transaction of a frozen job would hide the later messages of all jobs.
 func (k *Kafka) scanMarks(ctx context.Context, patience time.Duration, visit func(*kgo.Record)) error {
 	reader, err := kafka.Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{marks: {0: kgo.NewOffset().AtStart()}}),
 		kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords())
@@ -160,7 +163,7 @@ func (k *Kafka) scanMarks(ctx context.Context, patience time.Duration, visit fun
 
 func (k *Kafka) owns(key string) bool { return key == k.Job || strings.HasPrefix(key, k.Job+"/") }
 
-// transactions holds messages in their order, from the first one whose transaction is open.
+// transactions holds messages in order, starting at the first message whose transaction is still open.
 type transactions []written
 
 type written struct {

@@ -41,8 +41,8 @@ func (k *Kafka) Markers(ctx context.Context) (sink.Markers, error) {
 	return sink.MarkersInMark(mark)
 }
 
-// findTopic fails if the topic is missing. It sets Job for the sends of a bookmark. That name has the topic's ID, so a
-// topic that is made again has no mark.
+// findTopic fails if the topic is missing. For a job with a bookmark, it also sets Job. That name depends on the
+// topic's ID, so a recreated topic has no mark.
 func (k *Kafka) findTopic(ctx context.Context, client *kgo.Client, create bool) error {
 	topic := k.To.GetTopics()[0]
 	for polls := 1; ; polls++ {
@@ -61,7 +61,7 @@ func (k *Kafka) findTopic(ctx context.Context, client *kgo.Client, create bool) 
 	}
 }
 
-// idOf returns a topic's ID. With create, brokers that create topics by themselves begin to do so.
+// idOf returns a topic's ID. If create is true, it also asks the brokers to auto-create a missing topic.
 func idOf(ctx context.Context, client *kgo.Client, topic string, create bool) (id [16]byte, err error) {
 	request := &kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: &topic}}, AllowAutoTopicCreation: create}
 	answer, err := request.RequestWith(ctx, client)

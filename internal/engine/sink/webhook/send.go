@@ -13,14 +13,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Check fails if the address is not allowed. For a job that ends, the server must also accept a connection.
+// Check fails if the address is not allowed. For a finite job, the server must also accept a connection.
 func (w *Webhook) Check(ctx context.Context) error {
 	to, address, err := w.address()
 	if err != nil || !w.Ends {
 		return err
 	}
 	if proxy, _ := http.ProxyFromEnvironment(&http.Request{URL: to}); proxy != nil {
-		return nil // only a request would reach the server
+		return nil // behind a proxy, only a real request could test the server
 	}
 	conn, err := (&net.Dialer{Timeout: sendWithin}).DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -42,7 +42,7 @@ func (w *Webhook) CheckColumns(_ context.Context, names []string) error {
 // EpochRecords implements sink.Receiver. Each row is a request.
 func (w *Webhook) EpochRecords() int64 { return 1 }
 
-// sendRows sends each row as an alert that fires, in order.
+// sendRows sends each row as a firing alert, in order.
 func (w *Webhook) sendRows(ctx context.Context, rows []row, mark []byte) error {
 	for _, r := range rows {
 		body := request{Status: firing, Alert: w.Name, Key: r.key, Since: time.Now().UTC(), Row: r.text}
@@ -56,10 +56,12 @@ func (w *Webhook) sendRows(ctx context.Context, rows []row, mark []byte) error {
 // counters limits the size of memory.Sent.
 const counters = 4096
 
-// identify returns what makes a row's request unique. In a job that ends, the mark has the row's position. A stream
-// may replay its records in other epochs, and interleave its files or partitions in another way. So its rows are
-// known by their text, and equal ones by their count. Rows that share a counter and swap places get new
-// identities, which is safe: the receiver then takes a duplicate for a new row, but never the reverse.
+// identify returns the identity of a row's request, by which the receiver can detect duplicates.
+//
+// A finite job uses the mark, which has the row's position. A stream has no stable positions: a replay may use
+// other epochs, and interleave files or partitions differently. So a stream uses the row's text and a counter that
+// tells equal rows apart. If rows that share a counter swap places, they get new identities. That is safe: the
+// receiver may then take a duplicate for a new row, but never the reverse.
 func (w *Webhook) identify(r row, mark []byte) string {
 	if w.Ends {
 		return string(mark)
@@ -69,10 +71,11 @@ func (w *Webhook) identify(r row, mark []byte) string {
 	return fmt.Sprintf("%s %d", r.text, w.Sent[counter])
 }
 
-// rowPauses are the waits before a row's request is repeated. A new attempt would repeat earlier rows too.
+// rowPauses are the pauses before the retries of a row's request. Retrying here is better than a new attempt,
+// which would also resend earlier rows.
 var rowPauses = []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second}
 
-// postPatiently is post with a few retries.
+// postPatiently calls post, and retries it a few times.
 func (w *Webhook) postPatiently(ctx context.Context, body request, identity string) error {
 	err := w.post(ctx, body, identity)
 	for _, pause := range rowPauses {

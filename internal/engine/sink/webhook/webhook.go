@@ -22,25 +22,25 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// Webhook sends a request when an alert begins and when it ends, and retries failed requests. For that, it gets
-// each window's results separately, even if there are none. Results that close no window fire once for each row.
-// It can't store a mark, so its memory is in the checkpoint.
+// Webhook sends a request when an alert begins and when it ends, and retries failed requests. To see when an alert
+// ends, it gets each window's results separately, even if the window is empty. Results that close no window fire
+// one alert per row. A webhook can't store a mark, so its state is kept in the checkpoint.
 type Webhook struct {
 	To *pb.Webhook
 	// Network holds the allowed addresses.
 	Network *network.Rules
-	// Name of the job, and its identifier.
+	// Name is the job's name, and Job is its identifier.
 	Name, Job string
-	// Ends means that the job is no stream.
+	// Ends means that the job is finite, and not a stream.
 	Ends bool
-	// Print gets the requests in place of the server; nil to send them.
+	// Print receives the requests instead of the server. If it is nil, the requests are sent.
 	Print io.Writer
 	// Log gets the requests that failed.
 	Log *slog.Logger
 
 	memory
-	now    time.Time // of the last window
-	failed time.Time // of the last failed request; zero if there is none
+	now    time.Time // the time of the last window
+	failed time.Time // the time of the last failed request; zero if none
 	client *network.Client
 	sink.Rejects
 }
@@ -48,14 +48,14 @@ type Webhook struct {
 // memory is a webhook's state. Checkpoints store its fields by name.
 type memory struct {
 	Alerts map[string]*alert `json:",omitempty"`
-	// Sent counts a stream's single rows by their hash: see identify.
+	// Sent counts a stream's rows that belong to no window, by their hash. See identify.
 	Sent map[uint32]uint64 `json:",omitempty"`
 }
 
-// alert is firing, or its end is not yet sent. Checkpoints store its fields by name.
+// alert is an alert that is firing, or whose end is not yet sent. Checkpoints store its fields by name.
 type alert struct {
-	Key   json.RawMessage // the columns that identify it
-	Row   json.RawMessage // the last one
+	Key   json.RawMessage // the columns that identify the alert
+	Row   json.RawMessage // the alert's latest row
 	Since time.Time
 	Told  time.Time // when the server last accepted it; zero if never
 	Times int       // how often the server accepted it
@@ -118,10 +118,11 @@ func (w *Webhook) address() (*url.URL, string, error) {
 // Remember returns the memory.
 func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.memory) }
 
-// Recall restores it.
+// Recall restores the memory that Remember returned.
 func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.memory) }
 
-// Commit takes a window's rows, or single rows. An alert whose row is gone has ended.
+// Commit takes either a window's rows, or rows that belong to no window. An alert ends when a window no longer has
+// its row.
 func (w *Webhook) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
 	list, err := w.rows(r)
 	if err != nil {
@@ -227,10 +228,11 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 	return w.post(ctx, request{Status: status, Alert: w.Name, Key: a.Key, Since: a.Since.UTC(), Row: a.Row}, identity)
 }
 
-// maxAnswerBytes is how much of an answer is read. The next request can reuse the connection only after its end.
+// maxAnswerBytes is how much of a response is read. The next request can reuse the connection only if the response
+// was read to its end.
 const maxAnswerBytes = 64 << 10
 
-// post sends a request. Its repetitions have the same identity.
+// post sends a request. Retries of a request must pass the same identity.
 func (w *Webhook) post(ctx context.Context, r request, identity string) error {
 	body, err := json.Marshal(r)
 	if err != nil {

@@ -21,8 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/sinktest"
 )
 
-// Whoever is called hears of each alert once, however often it is true, and does not
-// answer at first.
+// The receiver gets each alert once, however many windows the alert lasts, and even if the receiver is down at
+// first.
 func TestAlertsAreToldOnce(t *testing.T) {
 	var told, keys []string
 	down, refused := false, 0
@@ -48,22 +48,22 @@ func TestAlertsAreToldOnce(t *testing.T) {
 	for _, s := range []struct {
 		minute int
 		down   bool
-		true   string // for which services
+		true   string // the services whose alert condition holds
 		want   []string
 	}{
-		{0, false, "ab", nil}, // not for long enough
-		{1, true, "b", nil},   // a is over before it was told
+		{0, false, "ab", nil}, // the alerts have not lasted long enough
+		{1, true, "b", nil},   // a ends before it is sent
 		{2, false, "b", []string{`firing {"service":"b"} 08:00`}},
 		{3, false, "b", nil},
-		{63, false, "bc", []string{`firing {"service":"b"} 08:00`}}, // it still is
+		{63, false, "bc", []string{`firing {"service":"b"} 08:00`}}, // b is still firing, so it is repeated
 		{64, true, "", nil},
 		{65, false, "", []string{`resolved {"service":"b"} 08:00`}},
-		{66, false, "b", nil}, // another one
+		{66, false, "b", nil}, // a new alert for b
 		{67, false, "b", []string{`firing {"service":"b"} 09:06`}},
 		{68, true, "", nil},
 		{69, true, "d", nil},
 		{70, true, "d", nil},
-		{71, true, "", nil}, // over before anybody answered
+		{71, true, "", nil}, // d ends while the receiver is down
 		{72, false, "", []string{`resolved {"service":"b"} 09:06`, `firing {"service":"d"} 09:09`, `resolved {"service":"d"} 09:09`}},
 	} {
 		told, down = nil, s.down
@@ -81,7 +81,8 @@ func TestAlertsAreToldOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		w = &Webhook{To: to, Name: "errors", Job: "job-1", Log: slog.New(slog.DiscardHandler)} // on another machine
+		// Continue as if on another machine.
+		w = &Webhook{To: to, Name: "errors", Job: "job-1", Log: slog.New(slog.DiscardHandler)}
 		if _, err := w.Fence(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -89,13 +90,13 @@ func TestAlertsAreToldOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	slices.Sort(keys) // one that was refused has the key of the one that was taken
+	slices.Sort(keys) // a retry has the same key as the refused request
 	if all := len(keys); all-len(slices.Compact(keys)) != refused {
 		t.Errorf("%d requests had these keys: %q", all, keys)
 	}
 }
 
-// An alert that is refused, or sent elsewhere, keeps nobody from the others, and is said to be.
+// An alert that is refused or redirected is reported, and doesn't block the other alerts.
 func TestSomeAlertsAreRefused(t *testing.T) {
 	var told []string
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -132,8 +133,8 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 	}
 }
 
-// Without a window, each row is a request, also an equal one. After a failure, the rows since the checkpoint come
-// again with the same keys, even in other epochs and in another order.
+// Without a window, each row is a request, even if it equals an earlier row. After a failure, the rows since the
+// checkpoint are sent again with the same keys, even if their epochs and their order differ.
 func TestEachRowIsSent(t *testing.T) {
 	var sent []string
 	rows := map[string]string{} // by their Idempotency-Key

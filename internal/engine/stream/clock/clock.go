@@ -1,6 +1,6 @@
 // Package clock computes a stream's watermark from the records' times, and from the time that passes while the
-// source says that nothing is new. Package stream decides which windows close, and what happens to late
-// records. The current time is an argument.
+// source reports no new records. Package stream decides which windows close, and what happens to late records. The
+// package never reads the current time; callers pass it in.
 package clock
 
 import (
@@ -8,11 +8,11 @@ import (
 	"time"
 )
 
-// Ahead is how far in the future a record's time may be and still move the watermark. One machine with a
-// fast clock must not make the records of all others late.
+// Ahead is how far in the future a record's time may be and still move the watermark. One machine with a fast
+// clock must not make the records of all other machines late.
 const Ahead = 10 * time.Second
 
-// replayAge is the age from which newly written records count as a replay of old data.
+// replayAge is the age at which newly written records count as a replay of old data.
 const replayAge = time.Minute
 
 // Never is before every time.
@@ -29,23 +29,24 @@ func (m Micros) Add(d time.Duration) Micros { return m + Micros(d.Microseconds()
 
 // Clock holds the watermark. Checkpoints store its exported fields by name, except the settings.
 type Clock struct {
-	// Late is how far behind the highest time records may be that still count.
+	// Late is the allowed lateness: how far a record may be behind the highest time and still count.
 	Late time.Duration `json:"-"`
 	// Idle is how long a fragment may have nothing to read before the watermark ignores its records.
 	Idle time.Duration `json:"-"`
 	// Patient means that a replay may stall for longer than Idle. See IdleAfter.
 	Patient bool `json:"-"`
-	// Highs has the highest time in each file, partition or pipe that is not idle; Never before the first.
+	// Highs has the highest time in each file, partition or pipe that is not idle. It is Never before the first
+	// record.
 	Highs map[string]Micros
 	// Mark is the watermark: no records are expected before it. It never falls.
 	Mark Micros
 	// Newest is the highest time of any record, and Lag is that record's age when it was processed.
 	Newest, Lag Micros
-	// Age is that record's age when it was written to the source.
+	// Age is how old the newest record was when it was written to the source.
 	Age time.Duration
 
 	heard   Micros // see Update
-	moved   bool   // Newest was seen since the last Update
+	moved   bool   // Newest has advanced since the last Update
 	anyIdle bool
 }
 
@@ -54,7 +55,7 @@ func New(late, idle time.Duration) *Clock {
 	return &Clock{Late: late, Idle: idle, Highs: map[string]Micros{}, Mark: Never, Newest: Never}
 }
 
-// See notes the highest time among records of a fragment; Never if none has one.
+// See records the highest time among some records of a fragment. Pass Never if none of the records has a time.
 func (c *Clock) See(fragment string, high Micros) {
 	if known, ok := c.Highs[fragment]; !ok || high > known {
 		c.Highs[fragment] = high
@@ -64,15 +65,16 @@ func (c *Clock) See(fragment string, high Micros) {
 	}
 }
 
-// Written notes when the records that See was told of were written to the source.
+// Written records when the records that were just passed to See were written to the source.
 func (c *Clock) Written(high Micros, at time.Time) {
 	if high != Never && high == c.Newest {
 		c.Age = at.Sub(time.UnixMicro(int64(high)))
 	}
 }
 
-// IdleAfter returns how long a fragment may have nothing to read before it is idle. A pause in a replay says
-// nothing about the records' time, and a writer that is an hour behind may well pause for an hour.
+// IdleAfter returns how long a fragment may have nothing to read before it is idle. The limit is longer during a
+// replay of old data, where a pause says nothing about the records' time: a writer that is an hour behind may well
+// pause for an hour.
 func (c *Clock) IdleAfter(fragment string) time.Duration {
 	high, known := c.Highs[fragment]
 	if hasRecords := known && high != Never; hasRecords && c.Patient && c.Age >= replayAge {
@@ -81,9 +83,9 @@ func (c *Clock) IdleAfter(fragment string) time.Duration {
 	return c.Idle
 }
 
-// Update takes what the source knew when it was last heard from. Quiet has each fragment with the time
-// since which it has had nothing to read, or zero. The time after heard never counts as idle, because
-// records may wait behind a source that is silent. Quiet is nil if the input has ended.
+// Update records the state of the source as of heard, the time of its last answer. The map quiet gives, for each
+// fragment, the time since which it has had nothing to read, or zero if it has unread records. It is nil if the
+// input has ended. Time after heard never counts as idle, because a silent source may be holding back records.
 func (c *Clock) Update(quiet map[string]time.Time, heard time.Time) {
 	c.heard, c.anyIdle = At(heard), false
 	if quiet == nil {
@@ -106,9 +108,11 @@ func (c *Clock) Update(quiet map[string]time.Time, heard time.Time) {
 	}
 }
 
-// Watermark returns the watermark: the time of the slowest fragment. An idle fragment is at the time
-// when the source was last heard from. If all are idle, time continues from the newest record, so that a pause
-// in old data doesn't close its windows. Mark then stays, because older records may still come.
+// Watermark returns the watermark, which follows the slowest fragment. An idle fragment counts as having reached
+// the time of the source's last answer.
+//
+// If all fragments are idle, time advances from the newest record, so that a pause in old data doesn't close its
+// windows. Mark doesn't advance then, because older records may still come.
 func (c *Clock) Watermark() (mark Micros, idle bool) {
 	slowest, low := c.Holds()
 	if slowest == "" {

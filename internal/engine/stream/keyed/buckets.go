@@ -1,5 +1,6 @@
-// Package keyed holds a stream's state by key, so that an epoch's cost follows the keys that it changes.
-// Groups holds rows, and Seen only keys. Both live in memory, and take a snapshot without copying their content.
+// Package keyed holds a stream's state by key, so that an epoch's cost depends only on the keys that it changes.
+// Groups holds rows, and Seen holds only keys. Both live in memory, and can take a snapshot without copying their
+// content.
 package keyed
 
 import (
@@ -8,10 +9,10 @@ import (
 	"math"
 )
 
-// Forever is the window of keys that have none.
+// Forever is the window start for keys that have no window.
 const Forever = math.MaxInt64
 
-// seed keeps an input from choosing the buckets of its keys.
+// seed is random, so that crafted input can't force its keys into one bucket.
 var seed = maphash.MakeSeed()
 
 // windows holds bytes by the start of their window, and then by bucket. The bytes of a bucket are appended to
@@ -34,7 +35,7 @@ func bucketOf(hash uint64) uint32 { return uint32(uint16(hash)) }
 // bucketBytes is the memory of an empty bucket.
 const bucketBytes = 64
 
-// open returns a window, which it adds if it is new.
+// open returns the window with the given start, and creates it if necessary.
 func (ws windows) open(start int64) *window {
 	w := ws[start]
 	if w == nil {
@@ -55,7 +56,7 @@ func (ws windows) drop(before int64) {
 	maps.DeleteFunc(ws, func(start int64, _ *window) bool { return start < before })
 }
 
-// starts returns the starts before a time.
+// starts returns the starts of the windows that begin before a time.
 func (ws windows) starts(before int64) (starts []int64) {
 	for start := range ws {
 		if start < before {

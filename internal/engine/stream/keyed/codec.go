@@ -101,7 +101,7 @@ func encodeValid(column arrow.Array, key bool) encoder {
 	}
 }
 
-// canonical returns one value for both zeros, and one for all NaNs.
+// canonical maps -0 and +0 to one value, and all NaNs to one value.
 func canonical[F float32 | float64](f F) F {
 	switch {
 	case f == 0:
@@ -154,7 +154,7 @@ func newDecoders(fields []arrow.Field) (decoders []*decoder) {
 
 var null = []byte{0}
 
-// decode appends the first value of some bytes, and returns the rest.
+// decode appends the first value in from to the array, and returns the remaining bytes.
 func (d *decoder) decode(from []byte) []byte {
 	n, from := cutLength(from)
 	valid := n >= 0

@@ -11,12 +11,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Groups holds the rows of groups, in the order in which they were added. A group is pending from its change
-// until Commit, and otherwise written.
+// Groups holds the rows of groups, in the order in which they were added. A group is "pending" from the time it
+// changes until the next Commit. Otherwise it is "written".
 //
-// A row is a tag, its key and its other columns. The tag is one byte of the key's hash.
+// A row is encoded as a tag, its key and its other columns. The tag is one byte of the key's hash.
 type Groups struct {
-	// Visited counts the rows that lookups have passed.
+	// Visited counts the rows that lookups have scanned.
 	Visited int64
 
 	schema           *arrow.Schema
@@ -31,8 +31,8 @@ func NewGroups(schema *arrow.Schema, keys int) *Groups {
 	return &Groups{schema: schema, keys: keys, written: windows{}, pending: windows{}}
 }
 
-// Add adds rows, and may make their groups pending. After the schema's columns, the batch has the start of each
-// row's window.
+// Add adds rows. If pending is true, their groups become pending. The batch has the schema's columns, followed by
+// the start of each row's window.
 func (g *Groups) Add(batch arrow.RecordBatch, pending bool) {
 	to := g.written
 	if pending {
@@ -79,7 +79,8 @@ func (g *Groups) gather() {
 	}
 }
 
-// divide copies a bucket's rows that have one of the keys, and its other rows. It returns nothing if it finds none.
+// divide copies a bucket's rows into two groups: the rows with one of the keys, and all others. If no row has one
+// of the keys, it copies nothing and returns nil.
 func (g *Groups) divide(bucket []byte, keys *keySet) (found, others []byte, rows int64) {
 	uncopied := bucket
 	for left := bucket; len(left) > 0; g.Visited++ {
@@ -105,7 +106,7 @@ type keySet struct {
 	keys   [][]byte
 }
 
-// reset takes the keys of a bucket, and reports whether one occurs twice.
+// reset fills the set with the keys of a bucket, and reports whether any key occurs twice.
 func (s *keySet) reset(bucket []byte) (repeats bool) {
 	*s = keySet{keys: s.keys[:0]}
 	for len(bucket) > 0 {
@@ -130,20 +131,20 @@ func (g *Groups) PendingRows() (rows int64, repeats bool) {
 	return g.pending.size().Rows, g.repeats
 }
 
-// Pending returns a snapshot of the pending groups in the windows up to a start.
+// Pending returns a snapshot of the pending groups in the windows that start at or before last.
 func (g *Groups) Pending(last int64) processor.Records {
 	g.gather()
 	return g.snapshot(g.pending, last)
 }
 
-// Written returns a snapshot of the other groups.
+// Written returns a snapshot of the groups that are not pending.
 func (g *Groups) Written() processor.Records {
 	g.gather()
 	return g.snapshot(g.written, Forever)
 }
 
-// Combine replaces the rows of the pending groups by a function's answer, which has the form that Add takes.
-// After an error, the state is incomplete.
+// Combine replaces the rows of the pending groups with the result of combine, which must have the columns that Add
+// expects. After an error, the state is incomplete.
 func (g *Groups) Combine(combine func(processor.Records) processor.Records) error {
 	rows := g.Pending(Forever)
 	clear(g.pending)
@@ -157,7 +158,7 @@ func (g *Groups) Combine(combine func(processor.Records) processor.Records) erro
 	return nil
 }
 
-// Commit makes all groups written.
+// Commit marks all groups as written.
 func (g *Groups) Commit() {
 	for start, pending := range g.pending {
 		written := g.written.open(start)

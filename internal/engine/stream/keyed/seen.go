@@ -11,7 +11,7 @@ import (
 	"slices"
 )
 
-// digestBytes is how much of a key's SHA-256 stands for the key.
+// digestBytes is how many bytes of a key's SHA-256 are stored in place of the key.
 const digestBytes = 16
 
 // Seen is a set of keys, each in a window.
@@ -20,7 +20,8 @@ type Seen struct{ windows windows }
 // NewSeen returns an empty set.
 func NewSeen() *Seen { return &Seen{windows{}} }
 
-// Add adds a key, and reports whether it is new in its window, and in the two that start a distance away.
+// Add adds a key to the window at start. It reports whether the key is new in that window, and also absent from
+// the windows at start-distance and start+distance.
 func (s *Seen) Add(start, distance int64, key []byte) bool {
 	sum := sha256.Sum256(key)
 	digest := sum[:digestBytes]

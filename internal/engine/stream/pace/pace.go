@@ -13,22 +13,24 @@ import (
 )
 
 const (
-	// forget is the least weight of a new epoch. Long epochs weigh more, so a slow start fades soon.
+	// forget is the minimum weight of a new epoch in the model. Long epochs weigh more, so the effect of a slow
+	// start fades soon.
 	forget = 0.05
-	// remember is for how many seconds an unusually slow epoch counts. Epochs that close windows are rare, but
+	// remember is how many seconds an unusually slow epoch is remembered. Epochs that close windows are rare, but
 	// must meet the target too.
 	remember = 30
-	// One in probe epochs gathers for half as long. The difference reveals an epoch's fixed cost.
+	// probe says how often the interval is halved: once in this many epochs. The difference in size reveals an
+	// epoch's fixed cost.
 	probe = 4
 	// busy is the share of the time that processing may take.
 	busy = 0.8
-	// cheap is the share of a core below which fixed costs don't justify a longer interval.
+	// cheap is a share of a core. Once fixed costs take less than this share, a longer interval is not worthwhile.
 	cheap = 0.05
 	// dear is the share of a core that fixed costs may take if the target can't be met.
 	dear = 0.5
 	// aim is the share of the target that is used. The rest covers model errors and delivery.
 	aim = 0.75
-	// near is the share of the target from which the interval is cut at once.
+	// near is a share of the target. If the latency exceeds it, the interval is shortened at once.
 	near = 0.9
 	// aside is the largest share of the target that is reserved for slow epochs.
 	aside = 0.25
@@ -42,11 +44,11 @@ type Pace struct {
 	Ceiling time.Duration
 
 	epochs               int
-	weight, n, w, nn, nw float64 // sums over epochs, of records and seconds
+	weight, n, w, nn, nw float64 // least-squares sums over epochs; n is records and w is seconds
 	rate                 float64 // records a second
 	spread               float64 // how far slow epochs exceed the model, in seconds
 	interval             float64 // in seconds; 0 before the first epoch
-	speed                float64 // bytes a second, of large epochs
+	speed                float64 // the throughput of large epochs, in bytes a second
 }
 
 // The size limits of the first epoch and of later ones, in bytes.
@@ -126,10 +128,10 @@ func (p *Pace) Model() (epoch, record float64) {
 // adjust chooses the next interval, given the latency of the last epoch.
 func (p *Pace) adjust(age time.Duration) {
 	a, b := p.Model()
-	load := b * p.rate // of one core
+	load := b * p.rate // as a share of one core
 	longest := (aim*p.Ceiling.Seconds() - p.spread - a) / (1 + load)
 	shortest := a / max(busy-load, 0.01)
-	if longest < shortest { // the further off the target is, the less is spent on it
+	if longest < shortest { // the further the target is out of reach, the less CPU is spent on it
 		shortest = max(shortest, shortest*shortest/max(longest, 1e-9))
 	}
 	shortest = min(shortest, a/dear) // under a high load, enough records gather during the previous epoch

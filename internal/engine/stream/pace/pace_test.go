@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// play has epochs on a machine that takes so long for each, and for a record, for some
-// minutes, and returns the last interval and how many of the last half were too old.
+// play simulates epochs that cost `each` per epoch plus `record` per record. It returns the Pace, and the share of
+// the epochs in the second half that missed the ceiling.
 func play(t *testing.T, ceiling, each, record time.Duration, rate float64) (p *Pace, broken float64) {
 	t.Helper()
 	p = &Pace{Ceiling: ceiling}
@@ -24,7 +24,7 @@ func play(t *testing.T, ceiling, each, record time.Duration, rate float64) (p *P
 		if i > epochs/2 && age > ceiling {
 			broken += 2.0 / epochs
 		}
-		gathered = took // what came meanwhile
+		gathered = took // records have gathered during this epoch
 	}
 	return p, broken
 }
@@ -49,7 +49,7 @@ func TestCeilingIsKeptAtTheLowestCost(t *testing.T) {
 	}
 }
 
-// Epochs that end windows take longer, and keep the ceiling, too.
+// Epochs that close windows take longer, but must meet the latency target too.
 func TestSeldomLongEpochsKeepTheCeiling(t *testing.T) {
 	p, broken := &Pace{Ceiling: 100 * time.Millisecond}, 0
 	now, tick := 0.0, 2.0
@@ -68,7 +68,7 @@ func TestSeldomLongEpochsKeepTheCeiling(t *testing.T) {
 	}
 }
 
-// What seldom comes costs next to nothing, however young results are to be.
+// A stream with few records costs almost nothing, however low its latency target is.
 func TestQuietStreamsAreCheap(t *testing.T) {
 	p, _ := play(t, 200*time.Millisecond, 5*time.Millisecond, 2*time.Microsecond, 10_000)
 	if cores, held := p.Cost(100*time.Millisecond, 0.1); !held || cores > 0.001 {
@@ -76,7 +76,7 @@ func TestQuietStreamsAreCheap(t *testing.T) {
 	}
 }
 
-// Where a ceiling can't be kept, the machine isn't spent on epochs that are next to empty.
+// If the latency target can't be met, no CPU is wasted on nearly empty epochs.
 func TestImpossibleCeilingIsNotChased(t *testing.T) {
 	p, _ := play(t, time.Millisecond, 10*time.Millisecond, time.Microsecond, 1000)
 	if i := p.Interval(); i < 20*time.Millisecond || i > 100*time.Millisecond {

@@ -10,23 +10,25 @@ const (
 	sliceShare = 0.2
 	// backlogSlice is how long a slice takes during a backlog, in seconds.
 	backlogSlice = 0.2
-	// backlogWork is how many times its fixed cost a slice's records take at least, during a backlog.
+	// backlogWork is the minimum ratio of the time for a slice's records to its fixed cost, during a backlog.
 	backlogWork = 4
-	// growth is how many times larger than all recent slices the next may be.
+	// growth limits the next slice to this multiple of the largest recent slice.
 	growth = 4
-	// varied is the ratio of sizes from which slices reveal their fixed cost.
+	// varied is how much larger than the smallest recent slice the largest must be for the fixed cost to be
+	// estimated.
 	varied = 1.5
-	// recentSlices is how many slices the model rests on.
+	// recentSlices is how many slices the model is fitted to.
 	recentSlices = 32
 	// mostFixed limits the fixed cost of steps that take one record at a time, in seconds. A call's time seldom
-	// depends on its record's size, so it would pass for a fixed cost.
+	// depends on its record's size, so the model would mistake it for a fixed cost.
 	mostFixed = 0.05
-	// slowFirst is the time from which the first slice tells the cost, in seconds. Starting a query takes less.
+	// slowFirst is a time in seconds that is longer than a query takes to start. If a first slice of single-record
+	// calls takes this long, its cost counts as known.
 	slowFirst = 1
 )
 
 // Slices chooses the size of slices. A slice has a fixed cost, such as the start of a program, and a cost per
-// byte. Only the second shrinks with the slice. Only Target needs to be set.
+// byte. A smaller slice doesn't reduce the fixed cost. Only Target needs to be set.
 type Slices struct {
 	// Target is the latency target.
 	Target time.Duration
@@ -39,7 +41,7 @@ type Slices struct {
 	recent            []timing
 	smallest, largest float64          // of the recent slices, in bytes
 	fixed, perByte    float64          // in seconds
-	commits           [2]time.Duration // the latest ones
+	commits           [2]time.Duration // the durations of the last two commits
 }
 
 // timing is the measurement of one slice.
@@ -50,7 +52,7 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	if bytes <= 0 {
 		return
 	}
-	if s.count++; s.count == 2 || len(s.recent) == recentSlices { // the first slice included the steps' start
+	if s.count++; s.count == 2 || len(s.recent) == recentSlices { // drop the oldest timing; the very first one includes the steps' startup
 		s.recent = s.recent[1:]
 	}
 	s.recent = append(s.recent, timing{float64(bytes), took.Seconds()})
@@ -63,7 +65,7 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	}
 	if s.revealing() {
 		low, high := intercept(s.recent, mean)
-		s.fixed = max(min(s.fixed, high), low, 0) // noise alone doesn't move it
+		s.fixed = max(min(s.fixed, high), low, 0) // change the estimate only by more than noise
 	}
 	if s.fixed = min(s.fixed, fastest); s.OneByOne {
 		s.fixed = min(s.fixed, mostFixed)
@@ -71,14 +73,16 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	s.perByte = max((mean.seconds-s.fixed)/mean.bytes, 1e-12)
 }
 
-// Committed takes into account how long an epoch kept the keeper from sending slices. During a backlog a slice
-// lasts as long, or the executors would idle.
+// Committed records how long an epoch kept the keeper from sending slices. During a backlog a slice must last at
+// least as long, or the executors would be idle.
 func (s *Slices) Committed(took time.Duration) { s.commits = [2]time.Duration{s.commits[1], took} }
 
-// revealing reports whether the recent slices tell the fixed cost from the cost per byte.
+// revealing reports whether the recent slices vary enough in size to separate the fixed cost from the cost per
+// byte.
 func (s *Slices) revealing() bool { return len(s.recent) > 2 && s.largest >= varied*s.smallest }
 
-// intercept returns the time of an empty slice by least squares, minus and plus two standard errors.
+// intercept estimates the time of an empty slice by least squares. It returns the estimate minus and plus two
+// standard errors.
 func intercept(timings []timing, mean timing) (low, high float64) {
 	var xx, xy, yy float64
 	for _, t := range timings {
@@ -108,8 +112,8 @@ func (s *Slices) Size(behind bool) int64 {
 	return int64(max(min(size, maxBytes), 1))
 }
 
-// Enlarged returns the size of a slice while some bytes wait for each slot, up to its size in a backlog. No slice
-// is sent during a commit, so slices of a fixed size would leave executors idle while records wait.
+// Enlarged returns the usual slice size plus the bytes that wait per slot, but at most the size for a backlog. No
+// slice is sent during a commit, so slices of a fixed size would leave executors idle while records wait.
 func (s *Slices) Enlarged(waiting int64) int64 {
 	return min(s.Size(false)+waiting, s.Size(true))
 }

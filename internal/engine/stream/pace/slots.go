@@ -10,26 +10,30 @@ const (
 	utilization = 0.7
 	// clearWithin is the time in which a backlog should be gone.
 	clearWithin = 4 * time.Second
-	// shortBacklog is the waiting input up to which a stream keeps up, even if it misses its latency target.
+	// shortBacklog is the backlog, in time of input, up to which a stream counts as keeping up, even if it misses
+	// its latency target.
 	shortBacklog = time.Second
-	// worthSending is the least cost of a byte, in seconds, for which other slots are used: 50 ms per MB.
+	// worthSending is the minimum cost per byte, in seconds, at which work is sent to other slots. It equals 50 ms
+	// per MB.
 	worthSending = 50e-9
 	// arrivalWindow is roughly the time over which the arrival rate is averaged.
 	arrivalWindow = 500 * time.Millisecond
-	// longestLeap is how many times its slots a stream may ask for at once. It limits the harm of one wrong measurement.
+	// longestLeap is the largest factor by which a stream may grow its slots in one step. It limits the harm of
+	// one wrong measurement.
 	longestLeap = 32
-	// leastGain is how many times faster a stream must get to keep more slots.
+	// leastGain is the minimum speedup that a stream needs to keep added slots.
 	leastGain = 1.1
-	// leastStep is the smallest ratio of slots whose gain stands out from noise.
+	// leastStep is the smallest growth factor of the slots whose speedup can be told from noise.
 	leastStep = 1.25
 	// shrinkAfter is how long slots must be spare before they are given up.
 	shrinkAfter = 30 * time.Second
-	// firstPause is the time without growth after slots have gained nothing. It doubles up to longestPause.
+	// firstPause is how long growth pauses after added slots brought no speedup. The pause doubles each time, up
+	// to longestPause.
 	firstPause   = 30 * time.Second
 	longestPause = 4 * time.Minute
 	// churn is the share of the slots that may come or go within one measurement.
 	churn = 0.1
-	// saturated is the share of the time from which the executors count as always busy.
+	// saturated is the share of busy time above which the executors count as always busy.
 	saturated = 0.75
 )
 
@@ -49,7 +53,8 @@ type Work struct {
 	Elapsed time.Duration
 	// Slices and Bytes count the answered input.
 	Slices, Bytes int64
-	// Steps is the executors' time for it, per slot and added up. Keeper is the time for the state, and Sink for commits.
+	// Steps is the time that executors spent on this input, summed over the slots. Keeper is the time spent on the
+	// state, and Sink is the time spent on commits.
 	Steps, Keeper, Sink time.Duration
 }
 
@@ -62,7 +67,7 @@ func (w *Work) Add(more Work) {
 // Sample describes a stream since the previous sample.
 type Sample struct {
 	Work
-	// Slots run the steps now, with the keeper's.
+	// Slots is the number of slots that run the steps now, including the keeper's.
 	Slots int
 	// Arrived is the bytes that reached the source meanwhile, and Backlog the bytes that wait now.
 	Arrived, Backlog int64
@@ -74,9 +79,9 @@ type Sample struct {
 	Settled bool
 }
 
-// Slots decides how many slots a stream wants. It asks at once for those that the arriving records need, and
-// at most doubles them in one step for a backlog. It undoes a step that gains nothing, as when a called service is the
-// limit. Only Most needs to be set.
+// Slots decides how many slots a stream wants. It asks at once for the slots that the arrival rate needs. To clear
+// a backlog, it at most doubles the slots per step. It undoes a step that brings no speedup, as when a called
+// service is the bottleneck. Only Most needs to be set.
 type Slots struct {
 	// Most limits the slots.
 	Most int
@@ -85,11 +90,11 @@ type Slots struct {
 	limit  Limit
 	rate   float64 // arriving bytes a second
 
-	slots    int  // when the measurement began
-	measured Work // with these slots
+	slots    int  // the number of slots when the measurement began
+	measured Work // the work done with these slots
 	trial    *trial
 
-	pause, paused time.Duration // the length of the last pause, and its rest
+	pause, paused time.Duration // the length of the last pause, and the time left of it
 	spare         time.Duration // for how long fewer slots would have been enough
 	peak          int           // the most slots needed in that time
 }
@@ -101,7 +106,7 @@ type trial struct {
 	cost  float64 // see Sample.Cost
 }
 
-// Wanted returns the slots that the stream wants, with the keeper's.
+// Wanted returns the number of slots that the stream wants, including the keeper's.
 func (c *Slots) Wanted() int { return max(c.wanted, 1) }
 
 // Limit returns the part that limits the stream's speed.
@@ -143,7 +148,7 @@ func (c *Slots) roughlyMeasured() bool {
 	return c.measured.Elapsed >= 300*time.Millisecond && c.measured.Slices >= 2*int64(c.slots)
 }
 
-// wellMeasured reports whether it is known well enough to see that there is none.
+// wellMeasured reports whether the speed is known well enough to conclude that there is no gain.
 func (c *Slots) wellMeasured() bool {
 	return c.measured.Elapsed >= 3*time.Second && c.measured.Slices >= 8*int64(c.slots)
 }
@@ -163,8 +168,8 @@ func (c *Slots) needed(s Sample) int {
 // working returns the seconds that the average slot spent in the steps.
 func (c *Slots) working() float64 { return c.measured.Steps.Seconds() / float64(c.slots) }
 
-// busiest returns the part that a backlog waits for. Commits are larger when they are rarer, so a sink that is
-// always busy is only the limit if the executors wait.
+// busiest returns the bottleneck during a backlog. A slow sink makes fewer but larger commits, and so may always
+// look busy. It counts as the bottleneck only if the executors have to wait.
 func (c *Slots) busiest() Limit {
 	m := c.measured
 	switch {
@@ -176,9 +181,10 @@ func (c *Slots) busiest() Limit {
 	return Keeper
 }
 
-// speed returns the bytes a second that some slots could carry. The steps' own time is more exact than the elapsed
-// time, which includes unfinished slices and waits for input. The current limit chooses between them, so that
-// both sides of a comparison use the same.
+// speed returns the bytes per second that the given slots could process. If the keeper or the sink is the
+// bottleneck, it uses the elapsed time. Otherwise it uses the steps' own time, which is more exact, because it
+// excludes unfinished slices and waits for input. The choice depends on the current limit, so that both sides of a
+// comparison use the same measure.
 func (c *Slots) speed(slots int, w Work) float64 {
 	if c.limit == Keeper || c.limit == Sink {
 		return float64(w.Bytes) / w.Elapsed.Seconds()
@@ -200,7 +206,7 @@ func (c *Slots) judge(keepsUp bool) {
 		return
 	}
 	step, gain := float64(c.slots)/float64(c.trial.slots), c.speed(c.slots, c.measured)/c.speed(c.trial.slots, c.trial.work)
-	allCame := float64(c.slots) >= (1-churn)*float64(c.wanted) // or noise would pass for the gain of the first few
+	allCame := float64(c.slots) >= (1-churn)*float64(c.wanted) // with only a few new slots, noise could look like a gain
 	switch {
 	case step <= 1: // the new slots have not come yet, and the baseline must stay fresh
 		c.trial.slots, c.trial.work = c.slots, c.measured
@@ -223,7 +229,7 @@ func (c *Slots) undo(slots int) {
 	c.wanted, c.paused, c.trial = min(slots, c.wanted), c.pause, nil
 }
 
-// grow asks for up to twice the slots that have proved their worth.
+// grow asks for more slots, up to twice the number that has proved useful.
 func (c *Slots) grow(needed int, s Sample) {
 	if needed <= c.Wanted() || c.Futile() {
 		return
@@ -234,8 +240,8 @@ func (c *Slots) grow(needed int, s Sample) {
 	c.wanted = max(c.wanted, min(needed, 2*c.trial.slots))
 }
 
-// leap asks for the slots that the arriving records need, and as many again for a backlog. It uses the cost from
-// before the trial, because an overloaded service gets slower with each caller.
+// leap asks for the slots that the arrival rate needs, and up to twice as many if there is a backlog. It uses the
+// cost from before the trial, because an overloaded service gets slower with each added caller.
 func (c *Slots) leap(needed int, s Sample) {
 	t := c.trial
 	if t == nil && c.measured.Slices > 0 {
@@ -250,7 +256,7 @@ func (c *Slots) leap(needed int, s Sample) {
 	}
 }
 
-// Raise asks for at least some slots, without a trial.
+// Raise asks for at least the given number of slots, without a trial.
 func (c *Slots) Raise(slots int) { c.wanted = max(c.wanted, min(slots, c.Most)) }
 
 // shrink gives up the slots that have been spare for shrinkAfter.

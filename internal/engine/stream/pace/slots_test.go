@@ -12,7 +12,7 @@ type plant struct {
 	Slots
 	rate, backlog float64 // in records
 	cluster       int     // the slots that exist
-	service       float64 // the most records a second that a called service answers; 0 for any
+	service       float64 // the called service's limit in records a second; 0 for no limit
 	sink          float64 // the same for the sink
 }
 
@@ -102,13 +102,14 @@ func TestGainCountsWhenTheLimitChanges(t *testing.T) {
 func TestNoiseIsNoGain(t *testing.T) {
 	p := plant{cluster: 4, service: 200, backlog: 1e6}
 	p.play(5 * time.Second)
-	p.cluster, p.service = 5, 230 // the first of four more slots comes in a good moment
+	p.cluster, p.service = 5, 230 // the first of four new slots arrives just when noise looks like a gain
 	if got := p.play(time.Second); !slices.Equal(got, []int{8}) {
 		t.Errorf("the slots were %v, want 8", got)
 	}
 }
 
-// Slow commits make all results overdue. The speed is that of the input, so it says nothing about the slots.
+// Slow commits make all results overdue. The stream is only as fast as its input, so its speed says nothing about
+// the slots.
 func TestOverdueStreamKeepsItsSlots(t *testing.T) {
 	c := Slots{Most: 8}
 	for range 10 {

@@ -11,13 +11,13 @@ var ErrMalformed = errors.New("the other worker sent a malformed message")
 // Codec writes fields to a message, or reads them from one. One function can thus describe both directions.
 // Writing changes no field.
 type Codec struct {
-	// Reads is the direction.
+	// Reads is true when decoding, and false when encoding.
 	Reads bool
 	parts Message
 	err   error
 }
 
-// Encode returns the message with some fields.
+// Encode returns the message that the function fields writes.
 func Encode(fields func(*Codec)) (Message, error) {
 	c := &Codec{}
 	fields(c)
@@ -33,14 +33,14 @@ func Decode(m Message, fields func(*Codec)) error {
 	return c.err
 }
 
-// Check keeps the first error.
+// Check records err, unless an earlier error is recorded.
 func (c *Codec) Check(err error) {
 	if c.err == nil {
 		c.err = err
 	}
 }
 
-// Bytes is a field of bytes or text.
+// Bytes reads or writes a field of bytes or text.
 func Bytes[T ~string | ~[]byte](c *Codec, v *T) {
 	switch {
 	case !c.Reads:
@@ -52,7 +52,7 @@ func Bytes[T ~string | ~[]byte](c *Codec, v *T) {
 	}
 }
 
-// Int is a field with a number.
+// Int reads or writes an integer field.
 func Int[T ~int | ~int32 | ~int64 | ~uint64](c *Codec, v *T) {
 	part := binary.AppendVarint(nil, int64(*v))
 	if Bytes(c, &part); c.Reads {
@@ -63,7 +63,8 @@ func Int[T ~int | ~int32 | ~int64 | ~uint64](c *Codec, v *T) {
 	}
 }
 
-// If is a field that says whether other fields follow. It writes the condition, or reads it.
+// If reads or writes a flag that says whether other fields follow. It returns the flag; when writing, that is
+// condition.
 func If(c *Codec, condition bool) bool {
 	n := 0
 	if condition {
@@ -73,14 +74,14 @@ func If(c *Codec, condition bool) bool {
 	return n == 1 && c.err == nil
 }
 
-// Bool is a field with a flag.
+// Bool reads or writes a boolean field.
 func Bool(c *Codec, v *bool) {
 	if set := If(c, *v); c.Reads {
 		*v = set
 	}
 }
 
-// List is a field with items. It keeps nil and empty lists apart.
+// List reads or writes a list. It preserves the difference between a nil and an empty list.
 func List[T any](c *Codec, list *[]T, item func(*Codec, *T)) {
 	if !If(c, *list != nil) {
 		return
@@ -98,7 +99,7 @@ func List[T any](c *Codec, list *[]T, item func(*Codec, *T)) {
 	}
 }
 
-// Map is a field with named values.
+// Map reads or writes a map with string keys.
 func Map[T any](c *Codec, m *map[string]T, value func(*Codec, *T)) {
 	var names []string
 	if c.Reads {
@@ -116,7 +117,7 @@ func Map[T any](c *Codec, m *map[string]T, value func(*Codec, *T)) {
 	})
 }
 
-// Made returns a pointer's target, which it allocates if there is none.
+// Made returns *p, after allocating a value if *p is nil.
 func Made[T any](p **T) *T {
 	if *p == nil {
 		*p = new(T)

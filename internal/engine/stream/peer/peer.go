@@ -14,14 +14,15 @@ import (
 )
 
 const (
-	// maxBytes limits a message. Each part counts partBytes more than its length.
+	// maxBytes limits the size of a message. Each part counts as its length plus partBytes.
 	maxBytes, partBytes = 1 << 30, 256
-	// bufferBytes is the size of the buffers, and the most memory that a part gets before its bytes arrive.
+	// bufferBytes is the size of the buffers. It also limits the memory that is allocated for a part before its
+	// bytes arrive.
 	bufferBytes = 32 << 10
 	// pingEvery is the time between signs of life.
 	pingEvery = 500 * time.Millisecond
-	// silentPings is how many of these periods may pass without a byte from the other end. Counting them
-	// leaves out the time in which this process itself was frozen.
+	// silentPings is how many ping periods may pass without a byte from the other end. Counting periods, rather
+	// than measuring time, excludes the time in which this process itself was frozen.
 	silentPings = 10
 )
 
@@ -31,8 +32,8 @@ var (
 	ErrTooLarge = errors.New("a message between workers exceeds 1 GiB")
 )
 
-// Message is a list of parts. It travels as their number, and then each part after its length. A message
-// without parts is a ping.
+// Message is a list of parts. It is sent as the number of parts, followed by each part's length and bytes. A
+// message without parts is a ping.
 type Message [][]byte
 
 // Conn is one end of a connection. One goroutine must keep calling Receive, and any may call Send. The

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// MaxOpen is how many slices a remote executor may have: one runs while the next is on its way. The
-// keeper's own executor has one. Queue.Lanes replaces both limits.
+// MaxOpen is how many slices a remote executor may have: one runs while the next is on its way. The keeper's own
+// executor may have only one slice. Queue.Lanes overrides both limits.
 const MaxOpen = 2
 
 // ExecutorID identifies an executor in one queue. It is never 0.
@@ -16,10 +16,10 @@ type executor[T any] struct {
 	id   ExecutorID
 	own  bool        // it runs on the keeper's slot
 	left bool        // it gets no more slices
-	open []*Entry[T] // it owes their answers, even if another executor was faster
+	open []*Entry[T] // the slices it must still answer, even if another executor was faster
 }
 
-// run is a slice at one executor.
+// run is one execution of a slice on one executor.
 type run struct {
 	by  ExecutorID
 	own bool
@@ -33,7 +33,7 @@ func (q *Queue[T]) Join(own bool) ExecutorID {
 	return q.joined
 }
 
-// Slots returns the number of slots that take slices, with the keeper's.
+// Slots returns the number of slots that take slices, including the keeper's.
 func (q *Queue[T]) Slots() int {
 	n := 1
 	for _, x := range q.executors {
@@ -54,7 +54,7 @@ func (q *Queue[T]) Leave(id ExecutorID) {
 	q.update(id, func(x *executor[T]) { x.left = true })
 }
 
-// Return takes a slice back from an executor. Unless it has an answer, it runs again.
+// Return takes a slice back from an executor. The slice runs again unless it already has an answer.
 func (q *Queue[T]) Return(id ExecutorID, name Name) {
 	q.update(id, func(x *executor[T]) {
 		if i := slices.IndexFunc(x.open, func(e *Entry[T]) bool { return e.Name == name }); i >= 0 {
@@ -64,7 +64,7 @@ func (q *Queue[T]) Return(id ExecutorID, name Name) {
 	})
 }
 
-// update changes an executor, and forgets it once it has left and owes nothing.
+// update changes an executor, and forgets the executor once it has left and has no open slices.
 func (q *Queue[T]) update(id ExecutorID, change func(*executor[T])) {
 	i := slices.IndexFunc(q.executors, func(x *executor[T]) bool { return x.id == id })
 	if i < 0 {
@@ -107,7 +107,7 @@ func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
 		if x == nil {
 			continue
 		}
-		if len(e.runs) == 0 { // a straggler's second run counts as the first
+		if len(e.runs) == 0 { // a straggler's second run keeps the first run's number and purpose
 			q.runs++
 			e.Try, e.run = try, q.runs
 		}
@@ -159,7 +159,7 @@ func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 // mayRepeat limits a slice to two runs at once. Both may be on a frozen worker, so the keeper's slot may
 // add a third.
 func (x *executor[T]) mayRepeat(e *Entry[T]) bool {
-	if !x.own && slices.ContainsFunc(e.runs, func(r run) bool { return r.by == x.id }) { // replies have only the slice's number
+	if !x.own && slices.ContainsFunc(e.runs, func(r run) bool { return r.by == x.id }) { // the replies to two runs of one slice would be indistinguishable
 		return false
 	}
 	return len(e.runs) < 2 || x.own && !slices.ContainsFunc(e.runs, func(r run) bool { return r.own })

@@ -6,15 +6,15 @@ import (
 	"time"
 )
 
-// A failed call doesn't tell a bad record from an outage of the called service. So the queue holds the record, and
-// no later answer is applied. These rules decide what follows:
+// A failed call doesn't show whether the record is bad or the called service is down. So the queue holds the
+// record, and no later answer is applied. These rules decide what follows:
 //
 //   - A held record gets its last try after a call of the same step has succeeded in a later run.
 //   - If a held record succeeds, there was an outage. The failures of the other held records then don't count.
-//   - After Several failures in a row, only probes run, one at a time. They try later records, because the held
-//     ones may all be bad, and held records, because no later one may come.
+//   - After Several failures in a row, only probes run, one at a time. Some probes try later records, because
+//     the held records may all be bad. Others try held records, because no later record may arrive.
 //
-// Runs are numbered in the order of their starts.
+// Runs are numbered in the order in which they start.
 
 const (
 	// Several is how many records in a row must fail to suggest an outage.
@@ -36,47 +36,50 @@ type Steps uint64
 type Try int
 
 const (
-	// Usual runs end at the first record whose calls all fail.
+	// Usual is a normal run. It ends at the first record whose calls all fail.
 	Usual Try = iota
 	// Probe is like Usual, and tests whether calls succeed again.
 	Probe
-	// Last is the run of a held record, which is bad if it fails again.
+	// Last is a held record's final try. If the record fails again, it is bad.
 	Last
 )
 
-// failure describes the failed calls of an entry that is one record.
+// failure describes the failed calls of an entry that holds a single record.
 type failure struct {
 	step int
-	// first is the run in which the record failed for the first time, and began the run that led to the hold.
+	// first is the number of the run in which the record first failed. began is the number of the run that led to
+	// the current hold.
 	first, began uint64
-	// known is the latest run that had started when the hold began. Only a later one is sure to follow the failure.
+	// known is the latest run that had started when the hold began. Only later runs are sure to have started after
+	// the failure.
 	known uint64
 	// tried is the record's latest run.
 	tried uint64
-	// held means that the record waits for another call's success, and due that it waits for its last try.
+	// held means that the record waits for another call to succeed. due means that it waits for its last try.
 	held, due bool
 }
 
 // probing is a queue's memory of failures.
 type probing struct {
 	succeeded [MaxSteps]uint64 // the latest run in which a call of each step has succeeded
-	// streak counts the records in a row that were just set aside. The probing begins that many failures later,
-	// so that one success can settle a growing part of a long run of bad records.
+	// streak counts the consecutive records that were just set aside. Probing starts that many failures later than
+	// usual, so that each success can settle a growing part of a long series of bad records.
 	streak int
 
-	since    time.Time // from when records are held without a success; zero if none is
-	began    time.Time // the latest success, or failure outside a probe
-	probed   time.Time // the same, or the end of the latest probe
-	repeated bool      // that probe had a held record
+	since    time.Time // when the wait for a success began; zero if no record is held
+	began    time.Time // the time of the latest success, or of a later failure outside a probe
+	probed   time.Time // like began, but also updated when a probe ends
+	repeated bool      // the latest probe tried a held record
 }
 
 // Outage describes the held records.
 type Outage struct {
 	// Since is when the wait for a success began.
 	Since time.Time
-	// Records is how many wait for one, and InARow how many of them have failed after the latest success.
+	// Records is how many records wait for a success. InARow is how many of them have failed since the latest
+	// success.
 	Records, InARow int
-	// Proven means that the step of the oldest one has ever had a successful call.
+	// Proven means that the step of the oldest held record has had a successful call at some time.
 	Proven bool
 	// Exhausted means that nothing runs, and that no later record is left to try.
 	Exhausted bool
@@ -89,10 +92,10 @@ type survey[T any] struct {
 	Outage
 	stalest *Entry[T] // the held record whose latest run is oldest
 	newest  *Entry[T] // the last slice that needs a run and is not held
-	probes  bool      // a probe runs
+	probes  bool      // a probe is running
 }
 
-// Outage describes the held records. It is zero if none waits for a success.
+// Outage describes the held records. It returns the zero value if no record waits for a success.
 func (q *Queue[T]) Outage() Outage { return q.survey().Outage }
 
 func (q *Queue[T]) survey() (s survey[T]) {
@@ -134,8 +137,9 @@ func (s *survey[T]) addHeld(e *Entry[T], succeeded uint64) {
 // onlyProbes reports whether usual runs must wait.
 func (q *Queue[T]) onlyProbes(s survey[T]) bool { return s.InARow >= Several+q.streak }
 
-// nextProbe returns the next probe and its time, which is zero if none is planned. The entry is nil if the
-// waiting input must be cut first: the newest record is the least likely to be bad like the held ones.
+// nextProbe returns the entry to probe next and the time to do so. The time is zero if no probe is planned. The
+// entry is nil if the waiting input must be cut first, because the newest record is the least likely to be bad in
+// the same way as the held records.
 func (q *Queue[T]) nextProbe(s survey[T]) (e *Entry[T], at time.Time) {
 	if s.Records == 0 || s.probes {
 		return nil, at
@@ -152,8 +156,9 @@ func (q *Queue[T]) nextProbe(s survey[T]) (e *Entry[T], at time.Time) {
 	return s.newest, q.probed.Add(pause)
 }
 
-// judge finds the held records that are due for their last try. If nothing is left to probe with, the success of
-// a run that overlapped the failure is enough, or the last results of a burst would wait for the next burst.
+// judge finds the held records that are due for their last try. Normally that takes a success in a run that
+// started after the failure. If nothing is left to probe with, a run that overlapped the failure is enough.
+// Otherwise the last results of a burst would wait for the next burst.
 func (q *Queue[T]) judge() {
 	s := q.survey()
 	if s.Records == 0 {
@@ -168,14 +173,15 @@ func (q *Queue[T]) judge() {
 	}
 }
 
-// GiveUp gives the held records their last try without a success.
+// GiveUp gives the held records their last try, although no call has succeeded.
 func (q *Queue[T]) GiveUp() {
 	for _, e := range q.entries {
 		e.held, e.due = false, e.due || e.held
 	}
 }
 
-// Succeeded notes the steps that had a successful call in the run of an entry that Answer has just returned.
+// Succeeded records which steps had a successful call in an entry's run. Call it for an entry that Answer has just
+// returned.
 func (q *Queue[T]) Succeeded(e *Entry[T], steps Steps, now time.Time) {
 	for step := range q.succeeded {
 		if steps&(1<<step) != 0 {
@@ -207,8 +213,8 @@ func (p *probing) restartWait(now time.Time) { p.since, p.began, p.probed = now,
 // IsBad reports whether the failure of an entry's run is final. Otherwise the caller must Hold the record.
 func (e *Entry[T]) IsBad() bool { return e.Try == Last && e.due }
 
-// Hurries reports whether an entry's run repeats no call: in a probe, and in a run of bad records, whose pauses
-// before retries would add up.
+// Hurries reports whether an entry's run should not retry failed calls. That holds for a probe, and during a
+// series of bad records, where the pauses before retries would add up.
 func (q *Queue[T]) Hurries(e *Entry[T]) bool { return e.Try == Probe || q.streak >= Several }
 
 // Proven reports whether a step has ever had a successful call.
@@ -220,8 +226,9 @@ type Part[T any] struct {
 	Bytes int64
 }
 
-// Hold divides an entry that Answer has just returned, because a step has failed on one of its records. The entry
-// keeps the records before that one, and is removed unless keep is set. The records after it need a run.
+// Hold divides an entry that Answer has just returned, because a step has failed on one of its records. The failed
+// record becomes a held entry, and the records after it become entries that need a run. The original entry keeps
+// the records before the failed record. It is removed unless keep is true.
 func (q *Queue[T]) Hold(e *Entry[T], keep bool, step int, now time.Time, record Part[T], after ...Part[T]) {
 	var added []*Entry[T]
 	for _, p := range append([]Part[T]{record}, after...) {

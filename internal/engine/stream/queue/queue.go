@@ -1,7 +1,7 @@
-// Package queue holds a stream's slices from their cutting until their answers are applied. It decides
-// which executor runs a slice, which answer counts, the order of answers and of closes of windows, and
-// whether a failed record is bad or waits for the end of an outage.
-// Package stream decides when to cut and to close. The current time is an argument.
+// Package queue holds a stream's slices from the time they are cut until their answers are applied. It decides
+// which executor runs a slice, which answer counts, and in which order answers are applied and windows are closed.
+// It also decides whether a failed record is bad or waits for an outage to end. Package stream decides when to cut
+// slices and close windows. The package never reads the current time; callers pass it in.
 package queue
 
 import (
@@ -18,7 +18,7 @@ const (
 	MaxEntries = 4096
 )
 
-// Name identifies a slice among those of all keepers.
+// Name identifies a slice uniquely across all keepers.
 type Name struct {
 	// Keeper is the keeper's random ID.
 	Keeper string
@@ -26,11 +26,11 @@ type Name struct {
 	Number uint64
 }
 
-// Entry is a slice, or a close of windows.
+// Entry is a slice, or an order to close windows.
 type Entry[T any] struct {
 	Name Name
-	// Close means that the entry closes the windows that start before Bound. In a slice, the rows of
-	// those windows are late.
+	// Close means that the entry closes the windows that start before Bound. For a slice, Bound means that the
+	// rows of these windows are late.
 	Close bool
 	Bound clock.Micros
 	// Value belongs to the caller.
@@ -40,20 +40,20 @@ type Entry[T any] struct {
 
 	failure
 	run      uint64        // the number of that run
-	passed   bool          // a call has succeeded in it
-	done     bool          // it needs no answer, or has one
-	bytes    int64         // of the input and the answer
-	expected time.Duration // for one run
-	runs     []run         // without an answer yet
+	passed   bool          // a call has succeeded in that run
+	done     bool          // the entry has its answer, or needs none
+	bytes    int64         // the size of the input and the answer
+	expected time.Duration // the expected duration of one run
+	runs     []run         // the runs that have not answered yet
 }
 
 // Queue holds entries in the order in which they were added.
 type Queue[T any] struct {
-	// Speculate means that a slice also runs again when it takes twice its expected time.
+	// Speculate means that a slice is also run a second time when it takes twice its expected time.
 	Speculate bool
 	// Lanes, if above 1, is how many slices run at once. Each executor then runs any number of them.
 	Lanes int
-	// NoPrefetch means that no slice waits at an executor, where it could be behind a slow one.
+	// NoPrefetch means that no slice is queued at an executor, where it could get stuck behind a slow slice.
 	NoPrefetch bool
 	// More means that the caller would cut another slice if there were room.
 	More bool
@@ -68,7 +68,7 @@ type Queue[T any] struct {
 	joined    ExecutorID
 }
 
-// New returns the empty queue of the keeper with a random ID.
+// New returns an empty queue for the keeper with the given random ID.
 func New[T any](keeper string) *Queue[T] {
 	return &Queue[T]{last: Name{Keeper: keeper}, bound: clock.Never}
 }
@@ -105,7 +105,7 @@ func (q *Queue[T]) Room(now time.Time) bool {
 	return probe == nil && !at.IsZero() && !at.After(now)
 }
 
-// Cut adds a slice of some bytes, which is expected to run for some time.
+// Cut adds a slice with the given size in bytes and expected run time.
 func (q *Queue[T]) Cut(value T, bytes int64, expected time.Duration) *Entry[T] {
 	e := &Entry[T]{Value: value, bytes: bytes, expected: expected}
 	if len(q.entries) >= MaxEntries { // only a probe's slice may exceed the limit, because only a probe can end a wait
@@ -114,7 +114,8 @@ func (q *Queue[T]) Cut(value T, bytes int64, expected time.Duration) *Entry[T] {
 	return q.add(e)
 }
 
-// Close adds a close of the windows that start before a bound. The slices before it still count.
+// Close adds an entry that closes the windows that start before bound. The rows of slices that are already queued
+// still count for these windows.
 func (q *Queue[T]) Close(value T, bound clock.Micros) {
 	q.bound = max(q.bound, bound)
 	q.add(&Entry[T]{Value: value, Close: true, done: true})
@@ -127,8 +128,8 @@ func (q *Queue[T]) add(e *Entry[T]) *Entry[T] {
 	return e
 }
 
-// Answer notes an executor's answer of some bytes. It returns the slice if this is its first answer.
-// Otherwise it returns nil, and the caller drops the answer.
+// Answer records an executor's answer and its size in bytes. It returns the slice if this is the slice's first
+// answer. Otherwise it returns nil, and the caller drops the answer.
 func (q *Queue[T]) Answer(from ExecutorID, name Name, bytes int64) *Entry[T] {
 	q.Return(from, name)
 	i := slices.IndexFunc(q.entries, func(e *Entry[T]) bool { return e.Name == name })
@@ -148,7 +149,7 @@ func (q *Queue[T]) Ready() (n int) {
 	return n
 }
 
-// Pop removes the oldest entry, for the caller to apply. It returns nil if that has no answer yet.
+// Pop removes the oldest entry, for the caller to apply. It returns nil if that entry has no answer yet.
 func (q *Queue[T]) Pop() *Entry[T] {
 	if len(q.entries) == 0 || !q.entries[0].done {
 		return nil

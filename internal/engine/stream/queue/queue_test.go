@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 )
 
-// assigns checks the assignments at a second, each written as the slice's value and the executor's ID.
+// assigns checks the assignments at the given second. Each is written as the slice's value and the executor's ID.
 func assigns(t *testing.T, q *Queue[string], second int64, want string) {
 	t.Helper()
 	got := ""

@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-// Backfill reads a finite source, and then a live one: files, and then a topic.
+// Backfill reads a finite source and then a live source, such as files and then a topic.
 type Backfill struct {
 	Past, Live Source
 }
 
-// filled is a fragment without records. Its position is 1 once Past has ended, so that a restart reads no
-// files that came later.
+// filled names a pseudo-fragment without records. Its position becomes 1 when Past has ended, so that a restart
+// doesn't read files that came later.
 const filled = "backfill"
 
 // Sample returns the start of Past.

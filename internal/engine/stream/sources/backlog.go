@@ -11,7 +11,8 @@ type Backlog struct {
 	Fragment string
 	// Size is in bytes or messages.
 	Size int64
-	// Quiet is the time since which the fragment has had nothing to read; zero if it has.
+	// Quiet is the time since which the fragment has had nothing to read. It is zero if the fragment has unread
+	// input.
 	Quiet time.Time
 }
 
@@ -26,7 +27,8 @@ func (b *Buffer) setUnread(fragment string, size int64) {
 	}
 }
 
-// Backlogs returns a limited number of fragments: the given one first, and then those with the largest backlog.
+// Backlogs returns the backlogs of at most `most` fragments. The fragment named by first comes first, followed by
+// the fragments with the largest backlog.
 func (b *Buffer) Backlogs(first string, most int) (list []Backlog) {
 	b.lock.Lock()
 	defer b.lock.Unlock()

@@ -15,9 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Piece is consecutive records of one fragment.
+// Piece is a series of consecutive records of one fragment.
 type Piece struct {
-	// Fragment identifies a file, a partition or a pipe, even after a rename. Name is for messages.
+	// Fragment identifies a file, a partition or a pipe, even after a rename. Name is used in messages to the
+	// user.
 	Fragment, Name string
 	// From is the position of the first record, and To the position after the last.
 	From, To int64
@@ -25,11 +26,11 @@ type Piece struct {
 	Columns []string
 	// Text of the records, each ended by a newline.
 	Text []byte
-	// Ends are the ends of its messages, if positions don't count bytes.
+	// Ends has the end of each message, if positions don't count bytes.
 	Ends []End
-	// Came is when the first of them was produced, as far as that is known.
+	// Came is when the first record was produced, as far as that is known.
 	Came time.Time
-	// Written is roughly when they reached the source. The default is Came.
+	// Written is roughly when the records reached the source. The default is Came.
 	Written time.Time
 }
 
@@ -39,8 +40,8 @@ func (p *Piece) size() int64 { return int64(len(p.Text)) }
 // End is the end of a message, which is one record.
 type End = reader.Message
 
-// Cut splits a piece after n bytes, which must be the end of a record. A message stays whole, in the head,
-// because no position lies inside it.
+// Cut splits a piece after n bytes, which must be the end of a record. A message is never split, because no
+// position lies inside it; it goes into the head.
 func (p Piece) Cut(n int) (head, tail Piece) {
 	head, tail = p, p
 	head.To = p.From + int64(n)
@@ -55,8 +56,9 @@ func (p Piece) Cut(n int) (head, tail Piece) {
 	return head, tail
 }
 
-// fitting returns the length of the first records that fit into most bytes, or of the first record. It
-// never ends inside a message, where no position exists. Without a dialect, it returns the whole length.
+// fitting returns the length of the leading records that fit into `most` bytes, but at least the length of the
+// first record. It never ends inside a message, where no position exists. Without a dialect, it returns the whole
+// length.
 func (p *Piece) fitting(most int64, dialect *reader.Dialect) (n int) {
 	if dialect == nil || int64(len(p.Text)) <= most {
 		return len(p.Text)
@@ -119,15 +121,15 @@ type Buffer struct {
 	lock      sync.Mutex
 	pieces    []Piece
 	bytes     int64
-	envelopes int64                // their bytes also take room
-	fragments map[string]time.Time // since when each has had nothing to read; zero if it has
+	envelopes int64                // the size of the envelopes, which also counts against Most
+	fragments map[string]time.Time // since when each has had nothing to read; zero if it has input
 	rested    map[string]time.Time // when each last had nothing to read
 	heard     time.Time            // see Hear
 	unread    map[string]int64     // see setUnread
 	lost      Lost
 	listed    map[string]bool // the fragments whose files exist
 	forgotten []string        // fragments whose positions the source may drop
-	starved   bool            // no waiting piece is wanted, so one more may be added
+	starved   bool            // none of the waiting pieces is wanted, so one more may be added
 	ended     bool
 	err       error
 	news      chan struct{} // a piece was added, or the input has ended
@@ -152,7 +154,7 @@ func NewBuffer() *Buffer {
 	}
 }
 
-// Put adds a piece as soon as there is room. A time in the future counts as now.
+// Put adds a piece as soon as there is room. If p.Came is in the future, it is set to now.
 func (b *Buffer) Put(ctx context.Context, p Piece) error {
 	if now := time.Now(); p.Came.After(now) {
 		p.Came = now
@@ -182,7 +184,7 @@ func (b *Buffer) put(p Piece) bool {
 		b.starved = false
 		signal(b.news)
 	}
-	if p.Written = cmp.Or(p.Written, p.Came); p.Written.Before(b.rested[p.Fragment]) { // a copied message keeps its timestamp
+	if p.Written = cmp.Or(p.Written, p.Came); p.Written.Before(b.rested[p.Fragment]) { // a message that was copied from elsewhere still has its old timestamp
 		p.Written = b.rested[p.Fragment]
 	}
 	b.bytes, b.envelopes = b.bytes+p.size(), b.envelopes+p.envelopeBytes()
@@ -243,16 +245,16 @@ func (b *Buffer) Rest(fragment string) {
 // Outage is the time without an answer after which a source counts as out of reach.
 const Outage = 2 * time.Second
 
-// Hear notes that the fragments that rest still had nothing to read at a time. A source that can fall
-// silent calls it before its first fragment rests, and then after each answer.
+// Hear records that the resting fragments still had nothing to read at the given time. A source that can become
+// unreachable calls Hear before its first call of Rest, and then after each answer.
 func (b *Buffer) Hear(at time.Time) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.heard = at
 }
 
-// Heard returns the time of the last call of Hear. Without one it returns the current time, since the
-// fragments of a finite source rest for good.
+// Heard returns the time that was last passed to Hear. If Hear was never called, it returns the current time,
+// since the fragments of a finite source rest for good.
 func (b *Buffer) Heard() time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -261,7 +263,7 @@ func (b *Buffer) Heard() time.Time {
 
 // Lost are records that the steps never get.
 type Lost struct {
-	// Missed is how many were gone before they were read.
+	// Missed counts the records that were gone before they were read.
 	Missed int64
 	// Bad are the starts of the records that are too long.
 	Bad []*processor.BadRecord
@@ -331,8 +333,8 @@ func (b *Buffer) Waiting() (bytes int64, since time.Time, ended bool, err error)
 	return b.bytes, since, b.ended, b.err
 }
 
-// Take removes the next pieces that came before a time, about most bytes in all. Unless until is nil,
-// it stops at these positions.
+// Take removes and returns the next pieces that arrived before the given time, up to about `most` bytes. If until
+// is not nil, Take stops at these positions.
 func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -372,8 +374,8 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	return together(taken)
 }
 
-// TakeEmpty removes the pieces if none has a record. Such pieces only move positions, as over a tombstone or
-// the end of a transaction.
+// TakeEmpty removes and returns the pieces if none of them has a record. Such pieces only advance positions, for
+// example past a tombstone or the end of a transaction.
 func (b *Buffer) TakeEmpty() (taken []Piece) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -383,7 +385,7 @@ func (b *Buffer) TakeEmpty() (taken []Piece) {
 	return taken
 }
 
-// together joins consecutive pieces of each fragment, since each piece costs the steps time.
+// together joins consecutive pieces of each fragment, since the steps have a fixed cost per piece.
 func together(pieces []Piece) (joined []Piece) {
 	last := map[string]int{} // the index of each fragment's last piece
 	for _, p := range pieces {
@@ -402,7 +404,8 @@ func (p *Piece) extend(next Piece) {
 	p.Text, p.Ends, p.To = append(p.Text, next.Text...), append(p.Ends, next.Ends...), next.To
 }
 
-// Fragments returns the time since which each fragment has had nothing to read; zero if it has.
+// Fragments returns the time since which each fragment has had nothing to read. The time is zero for a fragment
+// with unread input.
 func (b *Buffer) Fragments() map[string]time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()

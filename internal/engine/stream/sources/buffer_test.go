@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// A record whose producer's clock runs ahead holds up neither itself nor others.
+// A record whose producer's clock runs ahead is not delayed, and doesn't delay other records.
 func TestAClockThatRunsAhead(t *testing.T) {
 	b := sources.NewBuffer()
 	for name, ahead := range map[string]time.Duration{"a": time.Hour, "b": 0, "c": time.Hour} {
@@ -22,8 +22,7 @@ func TestAClockThatRunsAhead(t *testing.T) {
 	}
 }
 
-// Who wants to read a fragment up to a position gets it, though what waits of others fills the
-// buffer.
+// A caller can read a fragment up to a position, even if the waiting records of other fragments fill the buffer.
 func TestThereIsRoomForWhatIsWanted(t *testing.T) {
 	b := sources.NewBuffer()
 	text := bytes.Repeat([]byte("0123456\n"), 1<<20)
@@ -51,8 +50,8 @@ func TestThereIsRoomForWhatIsWanted(t *testing.T) {
 	}
 }
 
-// What is wanted up to a position ends behind a message, however many lines that has, and where
-// there are none but such that were deleted.
+// Taking records up to a position ends after a whole message, however many lines it has. That also works in a
+// range whose messages were all deleted.
 func TestMessagesStayWhole(t *testing.T) {
 	b := sources.NewBuffer()
 	for _, p := range []sources.Piece{

@@ -33,7 +33,7 @@ func (c *content) size(listed *workpb.Fragment) int64 {
 	return listed.GetSizeBytes()
 }
 
-// read reads up to n bytes at a position; none at the end.
+// read reads up to n bytes at a position. At the end of the file it returns no bytes.
 func (c *content) read(from, n int64) ([]byte, error) {
 	text := make([]byte, n)
 	if c.unpack == nil {
@@ -131,7 +131,8 @@ func identify(file *os.File, ends bool) (key string, start []byte, err error) {
 	return place(info, birth(file)) + firstLineKey(start), start, nil
 }
 
-// firstLineKey is the end of a file's key, given its first idBytes.
+// firstLineKey returns the part of a file's key that depends on its first line, given the file's first idBytes
+// bytes.
 func firstLineKey(start []byte) string {
 	line, _, _ := bytes.Cut(start, []byte{'\n'})
 	if i := bytes.IndexByte(line, '\r'); i >= 0 && i < len(line)-1 { // a carriage return alone ends the line

@@ -57,7 +57,7 @@ func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
 	return c.to.Put(ctx, Piece{Fragment: c.id, Name: c.name, From: from, To: c.at, Columns: c.columns, Text: records, Came: time.Now(), Written: c.modified})
 }
 
-// add takes more text, and returns the whole records that there are now, and their position.
+// add appends more text. It returns the records that are now complete, and their position.
 func (c *cutter) add(more []byte) (records []byte, from int64) {
 	c.rest = append(c.rest, more...)
 	c.passHole()
@@ -83,8 +83,8 @@ func (c *cutter) take(n int) (text []byte, from int64) {
 	return text, from
 }
 
-// passHole drops the NUL bytes at the start of a file. A writer that keeps its offset leaves them after a truncation.
-// Its next line is a record, and no header.
+// passHole drops the NUL bytes at the start of a file. They appear when a file is truncated and its writer keeps
+// its old offset. The line after them is a record, not a header.
 func (c *cutter) passHole() {
 	if c.at == c.hole {
 		c.take(len(c.rest) - len(withoutHole(c.rest)))
@@ -104,8 +104,8 @@ func (c *cutter) passHead(last bool) bool {
 	return size >= 0
 }
 
-// pass drops what has come of the record that is too long, and reports whether that has ended.
-// Quotes don't count here, since an open one may be the cause.
+// pass drops the text that has arrived so far of a record that is too long, and reports whether the record has
+// ended. It ignores quotes, because an unclosed quote may be why the record is too long.
 func (c *cutter) pass() (ended bool) {
 	unquoted := c.text.Dialect
 	unquoted.Quote = 0
@@ -114,13 +114,13 @@ func (c *cutter) pass() (ended bool) {
 		c.to.SetAside(c.long)
 		c.long = nil
 	} else if size = bytes.LastIndexByte(c.rest, c.text.Newline()); size < 0 || int64(len(c.rest)-size) > c.text.MaxRecord {
-		size = len(c.rest) // otherwise the last line stays: it may begin the next record
+		size = len(c.rest) // otherwise keep the last line, which may begin the next record
 	}
 	c.take(size)
 	return ended
 }
 
-// holding reports whether the rest is a record of several lines that may be complete.
+// holding reports whether the unconsumed text is a multi-line record that may already be complete.
 func (c *cutter) holding() bool {
 	return c.text.RecordStart != nil && bytes.HasSuffix(c.rest, []byte{'\n'})
 }

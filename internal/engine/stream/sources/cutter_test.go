@@ -65,7 +65,7 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			source, writer := open(t)
-			defer synctest.Wait() // for the pipe to see its end
+			defer synctest.Wait() // let the pipe's reader see the end
 			defer writer.Close()
 			buffer := NewBuffer()
 			go source.Run(t.Context(), fasta, nil, buffer)

@@ -11,8 +11,8 @@ func (b *Buffer) list(existing map[string]bool) (forgotten []string) {
 	return forgotten
 }
 
-// Deleted returns the fragments whose files no longer exist. That is unknown while the source
-// lists no file at all, because its disk may be unmounted.
+// Deleted returns the fragments whose files no longer exist. If the source lists no file at all, known is false,
+// because its disk may just be unmounted.
 func (b *Buffer) Deleted(among Positions) (deleted []string, known bool) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -24,7 +24,7 @@ func (b *Buffer) Deleted(among Positions) (deleted []string, known bool) {
 	return deleted, len(b.listed) > 0
 }
 
-// isFile reports whether a fragment is a file. A partition's name has a slash, and so has a pipe's.
+// isFile reports whether a fragment is a file. The names of partitions and pipes contain a slash.
 func isFile(fragment string) bool { return fragment != filled && !strings.Contains(fragment, "/") }
 
 // Forget frees what the buffer and the source keep for a deleted file.

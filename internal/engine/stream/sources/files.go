@@ -23,14 +23,15 @@ const (
 	listEvery = time.Second
 	// listAgain is how often a listing is tried if files are renamed during it.
 	listAgain = 10
-	// settled is the age from which size and time prove a file unchanged. Some disks store only seconds.
+	// settled is how old a file must be for its size and time to prove that it is unchanged. Some disks store
+	// times only in seconds.
 	settled = 3 * time.Second
 	// lookEvery is how often open files are polled.
 	lookEvery = 20 * time.Millisecond
 	// chunkBytes is how much of one file is read before the others get a turn.
 	chunkBytes = 1 << 20
-	// keptOpen is how long an idle file stays open, and mostOpen how many stay open longer. A log may still be
-	// written after it was renamed out of the pattern.
+	// keptOpen is how long an idle file stays open if more than mostOpen files are open. Idle files stay open
+	// because a log may still be written after it was renamed out of the pattern.
 	keptOpen = time.Minute
 	mostOpen = 100
 	// idBytes is how much of a file's first line is part of its key.
@@ -78,7 +79,7 @@ func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
 		if err != nil {
 			return nil, "", err
 		}
-		if f.Source.GetSince() != nil && f.Source.GetKafka() == nil { // the newest file is most like those to come
+		if f.Source.GetSince() != nil && f.Source.GetKafka() == nil { // the newest file is the best guide to future files
 			slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
 				return cmp.Compare(b.GetModifiedUnixNanos(), a.GetModifiedUnixNanos())
 			})
@@ -126,8 +127,8 @@ func (f *Files) start(fragment *workpb.Fragment) ([]byte, error) {
 	}
 }
 
-// Since returns the end of the last whole line of each file that is unchanged since a time. If the time is
-// now, that includes all files.
+// Since returns the end position of each file that has not changed since the given time, so that its content is
+// skipped. The position is the end of the last whole line. If the time is now, all files are included.
 func (f *Files) Since(ctx context.Context, at time.Time) (Positions, error) {
 	list, err := f.list(ctx)
 	positions := Positions{}

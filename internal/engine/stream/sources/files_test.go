@@ -24,7 +24,7 @@ type following struct {
 	buffer *Buffer
 	stop   func()
 	source *Files
-	at     Positions // up to where its records were taken
+	at     Positions // the positions up to which records were taken
 	hole   int64     // where the records of a truncated file begin
 }
 
@@ -59,7 +59,7 @@ func followKnown(t *testing.T, folder string, from Positions, known Known) *foll
 	return f
 }
 
-// gives waits for some records, from any files, and nothing else.
+// gives waits for the given records, from any files, and fails if other records arrive.
 func (f *following) gives(want ...string) {
 	f.Helper()
 	late := time.After(20 * time.Second)
@@ -128,7 +128,7 @@ func TestFragmentsHaveTheNamesOfTheirFiles(t *testing.T) {
 	})
 }
 
-// Whatever is done to log files, each line comes once.
+// However log files are rotated or rewritten, each line is delivered once.
 func TestFilesAreFollowed(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.log", 0, "a\nb\nhal")
@@ -136,7 +136,7 @@ func TestFilesAreFollowed(t *testing.T) {
 	f.write("app.log", os.O_APPEND, "f\nc\n")
 	f.gives("half", "c")
 
-	f.rename("app.log", "app.log.1") // and who writes it still does
+	f.rename("app.log", "app.log.1") // the writer keeps writing to the renamed file
 	f.write("app.log.1", os.O_APPEND, "d\n")
 	f.gives("d")
 	f.write("app.log", 0, "e\n")
@@ -146,11 +146,11 @@ func TestFilesAreFollowed(t *testing.T) {
 
 	f.write("app.log", os.O_APPEND, "1\n2\n3\n")
 	f.gives("1", "2", "3")
-	f.write("app.log", os.O_TRUNC, "x\n") // copied away and emptied
+	f.write("app.log", os.O_TRUNC, "x\n") // as with copytruncate
 	f.gives("x")
 	f.write("app.log", os.O_APPEND, "y\nz\nand-more-than-before\n")
 	f.gives("y", "z", "and-more-than-before")
-	f.write("app.log", os.O_TRUNC, "x\n") // it begins as before
+	f.write("app.log", os.O_TRUNC, "x\n") // the new content has the same first line
 	f.gives("x")
 	f.write("app.log", os.O_APPEND, "y\nz\nand-more-than-before\nyes\n")
 	f.gives("y", "z", "and-more-than-before", "yes")
@@ -167,8 +167,8 @@ func TestFilesAreFollowed(t *testing.T) {
 	g.again().gives("x")
 }
 
-// A file that begins as another did, and has taken its place on the disk, is read from its
-// start, whether anybody looked meanwhile or not.
+// A file that replaces another file and begins with the same line is read from its start, whether or not the
+// stream was running meanwhile.
 func TestFilesThatBeginAlike(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.csv", 0, "id\n1\n2\n")
@@ -176,10 +176,10 @@ func TestFilesThatBeginAlike(t *testing.T) {
 	f.write("app.csv", os.O_TRUNC, "id\n1000\n2000\n")
 	f.at = Positions{}
 	f.gives("id", "1000", "2000")
-	f.write("app.csv", os.O_TRUNC, "id\n3000\n4000\n") // as long as before
+	f.write("app.csv", os.O_TRUNC, "id\n3000\n4000\n") // the same size as before
 	f.at = Positions{}
 	f.gives("id", "3000", "4000")
-	f.write("app.csv", os.O_TRUNC, "id\n5000\n6000\n7000\n") // and each record is
+	f.write("app.csv", os.O_TRUNC, "id\n5000\n6000\n7000\n") // each record has the same length as before
 	f.at = Positions{}
 	f.gives("id", "5000", "6000", "7000")
 	f.stop()
@@ -189,7 +189,7 @@ func TestFilesThatBeginAlike(t *testing.T) {
 	g.gives("id", "1000000", "2000000", "3000000")
 }
 
-// A new file in the place of one that was removed is none that goes on.
+// A new file that reuses the inode of a removed file is not mistaken for its continuation.
 func TestFilesInThePlaceOfOthers(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.1", 0, "id\n1\n2\n")
@@ -202,7 +202,7 @@ func TestFilesInThePlaceOfOthers(t *testing.T) {
 	if err := os.Remove(filepath.Join(f.folder, "app.1")); err != nil {
 		t.Fatal(err)
 	}
-	for i := range 1000 { // disks give places again, if not always at once
+	for i := range 1000 { // file systems reuse inodes, but not always at once
 		name := fmt.Sprintf("new.%d", i)
 		f.write(name, 0, "id\n3\n4\n5\n")
 		if now, err := os.Stat(filepath.Join(f.folder, name)); err != nil || i == 999 || os.SameFile(before, now) {
@@ -215,8 +215,8 @@ func TestFilesInThePlaceOfOthers(t *testing.T) {
 	g.gives("id", "3", "4", "5")
 }
 
-// A log to which nothing was written for long loses nothing when it is renamed. One that was
-// away, as on a disk that could not be reached, goes on where it was.
+// A log that has been idle for a long time loses nothing when it is renamed. A log that was missing for a while,
+// as on an unreachable disk, continues at its old position.
 func TestFilesAfterLong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := follow(t, t.TempDir(), nil)

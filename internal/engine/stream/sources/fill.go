@@ -2,8 +2,8 @@ package sources
 
 import "time"
 
-// Fill takes more records that came before a time, until the pieces hold a multiple of n records or none
-// waits.
+// Fill takes more records that arrived before the given time, until the pieces hold a multiple of n records or no
+// record is waiting.
 func (b *Buffer) Fill(pieces []Piece, n int, before time.Time) []Piece {
 	if n <= 1 {
 		return pieces

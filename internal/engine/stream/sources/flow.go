@@ -5,10 +5,10 @@ import "time"
 // measureEvery is how often a source is asked where its fragments end.
 const measureEvery = 250 * time.Millisecond
 
-// flow describes the input that a source has not read yet. Under backpressure, the rate of
-// reading only shows the speed of the job.
+// flow describes the input that a source has not read yet. The rate of reading can't stand in for the arrival
+// rate, because under backpressure it only shows the speed of the job.
 type flow struct {
-	measured bool    // the source reports arrivals; otherwise the input arrives when it is read
+	measured bool    // the source reports arrivals; otherwise input counts as arrived when read
 	arrived  float64 // bytes
 	unit     float64 // bytes per position: 1 in files, and the mean size of recent messages in topics
 }

@@ -34,12 +34,12 @@ const (
 	pieceBytes = 1 << 20
 )
 
-// Kafka follows topics. Positions come from checkpoints; a consumer group only gets a copy.
+// Kafka follows topics. Positions come from checkpoints; a consumer group only gets a copy of them.
 type Kafka struct {
 	Of *pb.Kafka
 	// Network holds the allowed addresses.
 	Network *network.Rules
-	// JSON means that messages may be JSON, so the sample has each on one line.
+	// JSON means that messages may be JSON, so the sample puts each message on one line.
 	JSON bool
 	// SkipGaps continues after unread messages were deleted.
 	SkipGaps bool
@@ -206,23 +206,23 @@ type consumer struct {
 	admin  *kadm.Client
 	from   Positions
 	to     *Buffer
-	at     Positions         // of the next message in each partition that is being read
-	ends   Positions         // of the partitions at the start
-	ids    map[string]string // of the topics at the start
-	heard  Positions         // the last known ends; only watch uses them
+	at     Positions         // the next offset of each partition that is being read
+	ends   Positions         // the partitions' end offsets at the start
+	ids    map[string]string // the topics' IDs at the start
+	heard  Positions         // the last known end offsets; used only by watch
 
 	bytes, offsets float64 // of recent pieces
 
 	text    Text
 	scratch []byte           // for an envelope
 	decoder *kafka.Decoder   // nil without a registry
-	fitting []*schema.Schema // need no other columns; the newest first
+	fitting []*schema.Schema // schemas that need no new columns, newest first
 
-	delivered sync.Map // by partition, the position after the messages that the buffer has got
+	delivered sync.Map // for each partition, the offset after the last buffered message
 }
 
-// watch keeps asking whether the partitions have unread messages. A fetch without messages looks the
-// same as a broker that is down, so only these answers let the time count as idle.
+// watch keeps asking the brokers whether the partitions have unread messages. An empty fetch looks the same as a
+// broker that is down, so a partition counts as idle only if such an answer confirms it.
 func (r *consumer) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		asked := time.Now()
@@ -236,8 +236,8 @@ func (r *consumer) watch(ctx context.Context) {
 	}
 }
 
-// hear takes an answer with the ends of all partitions. After an outage their idle time starts again,
-// because the producers have yet to catch up.
+// hear handles an answer with the end offsets of all partitions. After an outage the partitions' idle time starts
+// again, because the producers have yet to catch up.
 func (r *consumer) hear(ends kadm.ListedOffsets, asked time.Time) {
 	outage := asked.Sub(r.to.Heard()) > Outage
 	ends.Each(func(end kadm.ListedOffset) {
@@ -337,7 +337,8 @@ func (r *consumer) begin(p *workpb.Partition) error {
 	return nil
 }
 
-// checkID ends a consumer whose topic was made again. The next one knows that from the stream's positions.
+// checkID fails if a topic was deleted and recreated, which ends the consumer. The next consumer detects the
+// recreation from the stream's positions.
 func (r *consumer) checkID(topic, id string) error {
 	if id != r.ids[topic] {
 		return fmt.Errorf("the topic %s was made again", topic)
@@ -345,7 +346,7 @@ func (r *consumer) checkID(topic, id string) error {
 	return nil
 }
 
-// checkIDs refuses messages of a topic that was made again before the client first asked for it.
+// checkIDs refuses fetched messages if their topic was recreated before the client's first fetch.
 func (r *consumer) checkIDs(fetches kgo.Fetches) (err error) {
 	fetches.EachTopic(func(t kgo.FetchTopic) {
 		if t.TopicID != [16]byte{} {
@@ -384,8 +385,8 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 	return err
 }
 
-// deliver makes a piece of a partition's first messages, and returns the others. If a message can't be added, it still
-// delivers those before it.
+// deliver turns a partition's first messages into a piece, and returns the remaining messages. If a message can't
+// be added, it still delivers the messages before it.
 func (r *consumer) deliver(ctx context.Context, name string, messages []*kgo.Record) (rest []*kgo.Record, err error) {
 	first := messages[0]
 	piece := Piece{Fragment: name, Name: kafka.Name(first.Topic, first.Partition), From: r.at[name], Came: first.Timestamp}
@@ -393,7 +394,7 @@ func (r *consumer) deliver(ctx context.Context, name string, messages []*kgo.Rec
 	for ; n < len(messages) && size < pieceBytes && messages[n].Timestamp.Sub(piece.Came) < atOnce; n++ {
 		size += len(messages[n].Value) + len("\n")
 	}
-	if r.decoder != nil { // the text is longer than the values, about as it was so far
+	if r.decoder != nil { // decoded text is longer than the values, so estimate it from earlier messages
 		size = min(n*int(1.1*r.bytes/max(r.offsets, 1)), pieceBytes)
 	}
 	piece.Text, piece.Ends = make([]byte, 0, size), make([]End, 0, n)

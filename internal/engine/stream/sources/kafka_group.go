@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// groupEvery is how often a consumer group gets the offsets, if they have changed.
+	// groupEvery is how often changed offsets are committed to a consumer group.
 	groupEvery = time.Second
-	// renewEvery is how often it gets unchanged offsets, which Kafka would otherwise delete.
+	// renewEvery is how often unchanged offsets are committed again, so that Kafka doesn't expire them.
 	renewEvery = time.Minute
 	// lastCommitWait is how long a stream that ends waits for the group to take its offsets.
 	lastCommitWait = 3 * time.Second
@@ -31,15 +31,15 @@ func (b *Buffer) SetProcessed(positions Positions) {
 	b.writes = true
 }
 
-// trackProcessed asks for the processed position of a fragment, which is read from a position.
+// trackProcessed starts to track the processed position of a fragment, beginning at from.
 func (b *Buffer) trackProcessed(fragment string, from int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.processed[fragment] = from
 }
 
-// processedPositions returns nil before the first call of SetProcessed, because the job may only be preparing to
-// replace another.
+// processedPositions returns the processed positions. It returns nil before the first call of SetProcessed,
+// because the job may only be preparing to replace another job.
 func (b *Buffer) processedPositions() Positions {
 	b.lock.Lock()
 	defer b.lock.Unlock()

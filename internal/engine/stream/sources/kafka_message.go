@@ -11,9 +11,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// NeedsColumns ends a source before a message whose schema has more than Text.Growing.
+// NeedsColumns is the error that ends a source before a message whose schema doesn't fit the columns in
+// Text.Growing.
 type NeedsColumns struct {
-	// Columns also hold that schema's values.
+	// Columns are the new columns, which also hold that schema's values.
 	Columns []*workpb.Column
 }
 
@@ -34,7 +35,7 @@ func (r *consumer) checkColumns(s *schema.Schema) error {
 	return nil
 }
 
-// add appends a message to a piece, unless it is no record.
+// add appends a message to a piece, unless the message is not a record.
 func (r *consumer) add(ctx context.Context, p *Piece, m *kgo.Record) error {
 	got, isRecord, err := r.decoder.Decode(ctx, m, r.text.Format, r.text.Envelope)
 	if err != nil || !isRecord {

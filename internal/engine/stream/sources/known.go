@@ -28,13 +28,14 @@ type Known struct {
 	Files  map[string]KnownFile      `json:",omitempty"` // by fragment
 }
 
-// KnownFile has the fields of a bookmarkpb.KnownFile and its fingerprint. Path is empty once another file has it.
+// KnownFile has the fields of a bookmarkpb.KnownFile and its fingerprint. Path becomes empty once another file has
+// taken the path.
 type KnownFile struct {
 	Path        string
 	Bytes       int64
 	Start, Ends uint64
 	Gone        bool `json:",omitempty"`
-	// Key is set once a file with another key continues the fragment.
+	// Key is set once the fragment is continued by a file with a different key.
 	Key string `json:",omitempty"`
 }
 
@@ -63,7 +64,7 @@ func (b *Buffer) Known(among Positions) Known {
 	return known
 }
 
-// allKnown also has the files that a replay has yet to reach.
+// allKnown is like Known, but also includes the files that a replay has not reached yet.
 func (b *Buffer) allKnown() Known {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -76,7 +77,8 @@ func (b *Buffer) knownFile(id string) KnownFile {
 	return b.known.Files[id]
 }
 
-// setPaths records a listing in one step, so that no mark has a path twice. Moved may be nil.
+// setPaths records the paths of a listing atomically, so that no mark has the same path twice. The function moved
+// may be nil.
 func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(string) string) {
 	paths, taken, keys := map[string]string{}, map[string]bool{}, map[string]bool{}
 	for _, t := range tails {
@@ -97,7 +99,7 @@ func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(strin
 		if taken[f.Path] {
 			f.Path = ""
 		}
-		if keys[f.key(id)] { // it was overwritten, so it can't come back
+		if keys[f.key(id)] { // the file was overwritten, so it can't come back
 			f.Ends = 0
 		}
 		b.known.Files[id] = f
@@ -114,7 +116,7 @@ func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(strin
 	}
 }
 
-// unremembered returns how many bytes a new fingerprint should cover; 0 if the present one is enough.
+// unremembered returns how many bytes a new fingerprint should cover, or 0 if the current fingerprint is enough.
 func (t *tail) unremembered() int64 {
 	switch known := t.to.knownFile(t.id).Bytes; {
 	case t.compressed() && t.of.GetSizeBytes() != known:
@@ -168,8 +170,8 @@ func (r *tailer) openArrival(a arrival) (fileid.Content, error) {
 	return nil, err
 }
 
-// admit begins to follow some files. Each continues the fragment whose content it begins with, or gets a new one.
-// It returns fileid.Comparison.Moved, or nil.
+// admit begins to follow new files. A file that begins with the content of a known fragment continues that
+// fragment. Any other file gets a new fragment. It returns fileid.Comparison.Moved, or nil.
 func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []arrival) (moved func(string) string, _ error) {
 	if len(arrivals) == 0 && r.started {
 		return nil, nil
@@ -233,8 +235,8 @@ func (r *tailer) noteReplacedParts(inputs *source.Inputs, arrivals []arrival, co
 	}
 }
 
-// freeFragments returns the known files that an arrival may continue. A log that was renamed out of the pattern is
-// none of them while it is open, even if its successor begins with the same lines.
+// freeFragments returns the known files that an arrival may continue. It excludes a log that was renamed out of
+// the pattern and is still open, even if the log's successor begins with the same lines.
 func (r *tailer) freeFragments() Known {
 	free := r.to.allKnown()
 	maps.DeleteFunc(free.Files, func(_ string, f KnownFile) bool { return f.Ends == 0 })
@@ -246,8 +248,8 @@ func (r *tailer) freeFragments() Known {
 	return free
 }
 
-// compare matches arrivals with known files, whose IDs are indexes into ids. After the first listing, the keys
-// show every rename.
+// compare matches arrivals with known files, whose IDs are indexes into ids. It looks for renames only in the
+// first listing, because afterwards the files' keys reveal every rename.
 func (r *tailer) compare(ctx context.Context, inputs *source.Inputs, arrivals []arrival, free Known, ids []string) (*fileid.Comparison, error) {
 	known := &bookmarkpb.KnownFiles{}
 	if !r.started {
@@ -272,7 +274,8 @@ func (r *tailer) compare(ctx context.Context, inputs *source.Inputs, arrivals []
 	return compared, err
 }
 
-// findReturned completes continued with the files that have left the pattern, and come back under another name.
+// findReturned finds the arrivals that had left the pattern and have come back under another name. It stores their
+// fragments in continued.
 func (r *tailer) findReturned(arrivals []arrival, free Known, continued []string) error {
 	byKey := map[string]string{}
 	for id, f := range free.Files {
@@ -297,7 +300,7 @@ func (r *tailer) findReturned(arrivals []arrival, free Known, continued []string
 	return nil
 }
 
-// release drops the tails of the fragments that other files continue.
+// release stops following the old files of fragments that new files now continue.
 func (r *tailer) release(ids []string) {
 	r.order = slices.DeleteFunc(r.order, func(t *tail) bool {
 		isContinued := t.gone && slices.Contains(ids, t.id)
@@ -308,7 +311,7 @@ func (r *tailer) release(ids []string) {
 	})
 }
 
-// beginArrival follows a file as the fragment id, or as a new one if that is empty.
+// beginArrival starts to follow a file as the fragment id, or as a new fragment if id is empty.
 func (r *tailer) beginArrival(a arrival, id string) error {
 	if isPassedOver := r.from[a.key] > 0 && r.to.knownFile(a.key).Bytes == 0; id == "" && isPassedOver { // see Files.Since
 		id = a.key

@@ -41,7 +41,8 @@ func NewPipe(from io.Reader) *Pipe {
 }
 
 const (
-	// sampled is the size of a sample in bytes. sampleFor is how long it grows after the first line.
+	// sampled is the size of a sample in bytes. sampleFor is how long Sample waits for more text after the first
+	// line.
 	sampled   = 1 << 20
 	sampleFor = 100 * time.Millisecond
 )
@@ -109,7 +110,7 @@ func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) erro
 			case <-quiet:
 				next, waits = chunk{err: put(c.last())}, false
 			case <-time.After(hearEvery):
-				to.Hear(asked) // not the current time: the process may have been stopped, with text in the pipe
+				to.Hear(asked) // not time.Now: the process may have been suspended while text arrived
 			case <-ctx.Done():
 				return context.Cause(ctx)
 			}

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// What is there when a job begins now is left out, and a file that comes later is not.
+// A job that reads from "now" skips the existing content, but reads a file that appears later.
 func TestFilesSinceNow(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.log", 0, "a\nb\nhal")
@@ -35,7 +35,7 @@ func TestFilesSinceNow(t *testing.T) {
 	g.gives("d")
 }
 
-// live gives a record, and says from where it was to go on.
+// live is a source that delivers one record, and remembers the positions that it was asked to start from.
 type live struct {
 	Source
 	from Positions
@@ -46,7 +46,7 @@ func (l *live) Run(ctx context.Context, _ Text, from Positions, to *Buffer) erro
 	return to.Put(ctx, Piece{Fragment: "live", To: 5, Text: []byte("live\n")})
 }
 
-// Files come before what is live, and once: whoever goes on reads no files that came later.
+// The files are read once, before the live source. A restart doesn't read files that appeared later.
 func TestBackfill(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.1", 0, "a\nb\n")
@@ -70,7 +70,7 @@ func TestBackfill(t *testing.T) {
 	}
 }
 
-// Messages that are gone end a job, or are counted.
+// Messages that were deleted before they were read either fail the job or are counted.
 func TestKafkaGap(t *testing.T) {
 	longtest.Skip(t)
 	broker, err := testservers.Kafka()

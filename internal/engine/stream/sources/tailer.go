@@ -47,15 +47,15 @@ type tail struct {
 	size     int64            // when it was listed
 	largest  int64            // the largest size that was seen
 	read     int64            // bytes read
-	before   []byte           // the last of those bytes; empty if the input is finite
+	before   []byte           // the last bytes that were read; empty if the input is finite
 	grew     time.Time
 	gone     bool // it is no longer listed
-	replaced bool // by a file with the same key
+	replaced bool // a file with the same key has replaced it
 
 	truncated bool // see noteTruncated
 }
 
-// lookUntilSteady repeats look while files are renamed during it.
+// lookUntilSteady repeats look until no file is renamed while it runs.
 func (r *tailer) lookUntilSteady(ctx context.Context) (err error) {
 	for range listAgain {
 		if err = r.look(ctx); !errors.Is(err, errRenamed) {
@@ -188,7 +188,7 @@ func (r *tailer) add(key, id string, listed *workpb.Fragment) *tail {
 	return t
 }
 
-// drop stops following a file that is gone. It continues at its position if it comes back.
+// drop stops following a file that is gone. If the file comes back, reading continues at its last position.
 func (r *tailer) drop(t *tail) {
 	t.close()
 	if r.from[t.id] = t.at; r.known[t.key] == t && !t.replaced {
@@ -275,7 +275,7 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		}
 		return false, nil
 	}
-	if key, _, err := identify(t.file.File, r.files.Ends); err != nil || key != t.key { // it was truncated, and has grown since
+	if key, _, err := identify(t.file.File, r.files.Ends); err != nil || key != t.key { // the file was truncated and has grown again
 		if err == nil {
 			t.noteTruncated()
 		}

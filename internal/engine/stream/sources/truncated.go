@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// noteTruncated tells the user once that a file was truncated or overwritten. Nothing shows how much was written
-// between the last look at the file and its truncation.
+// noteTruncated tells the user once that a file was truncated or overwritten. There is no way to know how much was
+// written between the last read and the truncation.
 func (t *tail) noteTruncated() {
 	if !t.truncated {
 		t.truncated = true

@@ -24,7 +24,7 @@ const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"
 // IsMember reports whether this process is part of a Fleet. Its TestMain must then run the command line.
 func IsMember() bool { return os.Getenv(actAsMillrace) != "" }
 
-// Fleet is a coordinator and workers, each a process of its own. It is for one goroutine at a time.
+// Fleet is a coordinator and workers, each in its own process. It is not safe for concurrent use.
 type Fleet struct {
 	// Dir is a folder that the workers may read and write.
 	Dir string
@@ -40,8 +40,8 @@ type Fleet struct {
 	started int
 }
 
-// Start starts a coordinator with flags, and workers of one slot that may also use the folder root. All end
-// with the test.
+// Start starts a coordinator with the given flags, and workers with one slot each. The workers may also use the
+// folder root. All processes end with the test.
 func Start(t *testing.T, workers int, root string, flags ...string) *Fleet {
 	f := &Fleet{t: t, Dir: t.TempDir(), root: root}
 	said := f.start([]string{"listen", "gossip"}, append([]string{"coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0"}, flags...)...)
@@ -58,7 +58,8 @@ func Start(t *testing.T, workers int, root string, flags ...string) *Fleet {
 	return f
 }
 
-// start starts a process, and waits until it has said these things of itself.
+// start starts a process, and waits until it has printed a line "NAME VALUE" for each name in said. It returns the
+// values by name.
 func (f *Fleet) start(said []string, args ...string) map[string]string {
 	self, err := os.Executable()
 	if err != nil {
@@ -92,7 +93,7 @@ func (f *Fleet) start(said []string, args ...string) map[string]string {
 
 func kill(cmd *exec.Cmd) {
 	cmd.Process.Kill()
-	cmd.Wait() // its status says that it was killed
+	cmd.Wait() // ignore the error, which only says that it was killed
 }
 
 // Folder makes a folder that the workers may use.
@@ -145,7 +146,7 @@ func (f *Fleet) StrikeMerger(ctx context.Context, id string) {
 
 // merger returns the index of a worker that runs a merge of a job, or -1.
 func (f *Fleet) merger(ctx context.Context, id string) int {
-	running, _ := rpc.Running(ctx, f.Client, id) // the caller's next call fails too
+	running, _ := rpc.Running(ctx, f.Client, id) // after an error, the caller's next call fails too
 	for _, batch := range running {
 		if batch.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE && !batch.GetWaiting() {
 			return f.Find(batch.GetWorker())

@@ -43,13 +43,13 @@ func (r row) equal(other row) bool {
 	})
 }
 
-// answer describes every right result of a query.
+// answer describes all correct results of a query.
 type answer struct {
 	columns []string // names and types
 	// ties has the rows without LIMIT and OFFSET, in groups that ORDER BY can't tell apart. The rows
 	// of a group may come in any order, and a LIMIT may keep any of them.
 	ties [][]row
-	// The result is the rows from first to end, counted over all groups.
+	// The result consists of the rows in the range [first, end), numbered across all groups.
 	first, end int
 }
 
@@ -135,7 +135,7 @@ func (a *answer) isEmpty() bool {
 	return a.end == a.first || a.end == 1 && !slices.ContainsFunc(a.ties[0][0], found)
 }
 
-// check returns an error if the rows are not a right result.
+// check returns an error if the rows are not a correct result.
 func (a *answer) check(got []row) error {
 	if len(got) != a.end-a.first {
 		return fmt.Errorf("%d rows, want %d", len(got), a.end-a.first)

@@ -28,8 +28,9 @@ var sampleScales = [2]float64{0.01, 0.03}
 // tablesOfTPCH starts with the largest table.
 var tablesOfTPCH = []string{"lineitem", "orders", "partsupp", "customer", "part", "supplier", "nation", "region"}
 
-// TestPlansAtScale checks that no batch of TPC-H reads more than a slot's memory of undivided tables. The sizes
-// are independent of the planner's estimates: each stage runs over two samples, and its output is extrapolated.
+// TestPlansAtScale checks that in TPC-H, the tables that a batch reads in full always fit into a slot's memory.
+// The sizes are independent of the planner's estimates: each stage runs over two samples, and its output is
+// extrapolated.
 func TestPlansAtScale(t *testing.T) {
 	longtest.Skip(t)
 	m := &model{sizes: map[string]map[string]int64{}}
@@ -150,7 +151,8 @@ func (m *model) parts(r *derive.Relation) (tables []string) {
 	return tables
 }
 
-// bytes returns the size of a relation. A query, unless it is empty, reads only the columns of files that it names.
+// bytes returns the size of a relation. If the relation comes from files and query is not empty, it counts only
+// the columns that the query mentions.
 func (m *model) bytes(r *derive.Relation, query string) (sum int64) {
 	for _, table := range m.parts(r) {
 		for name, bytes := range m.sizes[table] {
@@ -162,8 +164,9 @@ func (m *model) bytes(r *derive.Relation, query string) (sum int64) {
 	return sum
 }
 
-// measure extrapolates the sizes of a table's columns. A table that grows from sample to sample keeps growing,
-// unless it has a LIMIT. Otherwise each batch writes as much as a sample has.
+// measure extrapolates the sizes of a table's columns. If the table grows from the small sample to the large
+// sample and has no LIMIT, its size is proportional to the scale factor. Otherwise each batch is assumed to write
+// as much as the large sample has.
 func (m *model) measure(t *testing.T, table string, batches int, limited bool) {
 	columns, items := m.columns(t, table), []string{"count(*)"}
 	for _, c := range columns {

@@ -11,7 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A query whose scans DuckDB doesn't show still gives the right answer, but fetches all of its remote files.
+// If DuckDB doesn't reveal a query's scans, the query still gives the right answer, but it fetches all of its
+// remote files.
 func TestScansOfQueriesOverABucket(t *testing.T) {
 	if longtest.Skip(t); !duckdb.Built {
 		t.Skip(duckdb.ErrNotBuilt)

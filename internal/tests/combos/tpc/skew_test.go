@@ -9,7 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// No batch has twice the median's rows if half of a join's keys are NULL or equal, or if sort keys begin alike.
+// No batch gets more than twice the median number of rows, even if half of a join's keys are NULL or equal, or if
+// sort keys have a common prefix.
 func TestSkewedKeysGiveEvenBatches(t *testing.T) {
 	longtest.Skip(t)
 	const batches = 8

@@ -20,7 +20,7 @@ type suite struct {
 	queries  int
 	// large lists the tables that grow with the data, the largest first.
 	large []string
-	// minSplit is the least number of queries that must split their largest table into batches.
+	// minSplit is the minimum number of queries that must split their largest table into batches.
 	minSplit int
 }
 
@@ -29,7 +29,7 @@ var (
 	largeOfTPCDS = []string{"store_sales", "inventory", "catalog_sales", "web_sales", "store_returns", "catalog_returns", "web_returns"}
 )
 
-// suites start with the one that runs without -all.
+// suites lists all suites. Only the first runs without -all.
 var suites = []suite{
 	{"tpch", "parquet", generateTPCH, 22, largeOfTPCH, 22},
 	{"tpch-csv", "csv", generateTPCH, 22, largeOfTPCH, 22},
@@ -44,7 +44,8 @@ func generateTPCH(t *testing.T, db *duckdb.DB) []string {
 
 func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
 	queries := fromExtension(t, db, "tpcds", "CALL dsdgen(sf = 0.05)")
-	// date_dim has 200 years at every scale, and nearly every job loads it. No other table refers to these years.
+	// Shrink date_dim, which has 200 years at every scale, and which nearly every job loads. No other table refers
+	// to the deleted years.
 	execute(t, db, "DELETE FROM date_dim WHERE d_year NOT BETWEEN 1988 AND 2009")
 	for number, pairs := range widerFilters {
 		for pair := range slices.Chunk(pairs, 2) {
@@ -118,7 +119,8 @@ func generateClicks(t *testing.T, db *duckdb.DB) []string {
 func (s suite) export(t *testing.T, db *duckdb.DB) map[string]string {
 	root, patterns := t.TempDir(), map[string]string{}
 	for _, name := range column(t, db, "SELECT table_name FROM duckdb_tables()") {
-		// A large table has a row group for each batch, and few more: each scan parses all their metadata.
+		// Give a large table one row group for each batch, and not many more, because each scan parses the
+		// metadata of all row groups.
 		rows := column(t, db, "SELECT CAST(greatest(count(*) // 12, 2048) AS VARCHAR) FROM "+name)[0]
 		options := "FORMAT parquet, ROW_GROUPS_PER_FILE 5, ROW_GROUP_SIZE " + rows
 		if s.format == "csv" {

@@ -37,7 +37,8 @@ var all = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
 
 var everyWay = flag.Bool("every-way", false, "also run each way to divide a query that the planner calls valid")
 
-// usualPartitions is the number of partitions without -all. The plans at this number are counted.
+// usualPartitions is the number of partitions without -all. The test's statistics count the plans with this number
+// of partitions.
 const usualPartitions = 3
 
 // forcedPartitions are the numbers of partitions that forced plans use in turn. Each batch costs about the same.
@@ -64,7 +65,7 @@ type trial struct {
 	client   *api.Client
 	patterns map[string]string // of each table's files
 
-	lock          sync.Mutex // of the counts
+	lock          sync.Mutex // guards the counts
 	planned, ways int
 	chained       int // queries that exchange the result of a join for another join
 	// The queries that read their largest table, or any large table, without splitting it.
@@ -131,7 +132,7 @@ func (r *trial) testQuery(t *testing.T, number int, query string, partitions []i
 	}
 }
 
-// forceWays runs a query until each of its SELECTs has taken each of its valid ways.
+// forceWays reruns a query until each of its SELECTs has been run with each of its valid strategies.
 func (r *trial) forceWays(t *testing.T, query string, want *answer) {
 	force, jobs := new(derive.Force), 0
 	client := startCluster(t, 1, force) // each further slot would load the small tables again
@@ -151,7 +152,7 @@ func (r *trial) forceWays(t *testing.T, query string, want *answer) {
 	r.ways += ran
 }
 
-// count notes the large tables of a query that no stage splits into batches.
+// count records the large tables of a query that no stage splits into batches.
 func (r *trial) count(number int, query string, plan *workpb.Plan) {
 	large := slices.DeleteFunc(slices.Clone(r.large), func(table string) bool { return !mentions(query, table) })
 	whole := func(table string) bool {

@@ -48,7 +48,7 @@ type Config struct {
 	Roots []string
 	// ReadOnly lists the Roots that programs may only read.
 	ReadOnly []string
-	// Group is the result of a supervisor's DivideGroup; empty for none.
+	// Group is the control group that a supervisor's DivideGroup returned, or empty.
 	Group string
 	// Temp is the worker's folder for temporary files.
 	Temp string
@@ -147,7 +147,7 @@ func (b *Box) try() error {
 	return nil
 }
 
-// sees reports whether programs can see a path.
+// sees reports whether a path is visible to programs.
 func (b *Box) sees(path string) bool {
 	return slices.ContainsFunc(b.seen, func(folder string) bool { return inside(folder, path) })
 }

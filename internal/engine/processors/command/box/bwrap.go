@@ -33,8 +33,8 @@ func (b *Box) arrange() {
 	}
 	roots := slices.Sorted(maps.Keys(bind)) // parents come before their subfolders
 	b.seen = slices.Concat(systemFolders, roots)
-	// With --die-with-parent, a program's exit would kill children that still write. The sandbox ends with its
-	// init process, which is in the program's process group and has its mark.
+	// Don't use --die-with-parent: a program's exit would then kill children that are still writing. Instead, the
+	// sandbox ends with its init process, which is in the program's process group and has its mark.
 	b.system = []string{"--unshare-pid", "--unshare-ipc"}
 	root := os.Geteuid() == 0
 	if root { // keep only the capability to ignore file permissions
@@ -46,7 +46,7 @@ func (b *Box) arrange() {
 		b.system = append(b.system, readable(systemFolders)...)
 	}
 	b.system = append(b.system, "--proc", "/proc", "--dev", "/dev")
-	if _, err := os.Stat("/proc/keys"); err == nil { // lists the names of the worker's keys
+	if _, err := os.Stat("/proc/keys"); err == nil { // hide this file, which lists the names of the worker's keys
 		b.system = append(b.system, "--ro-bind", "/dev/null", "/proc/keys")
 	}
 	if root { // root could otherwise change kernel settings
@@ -96,8 +96,8 @@ func readable(paths []string) (arguments []string) {
 	return arguments
 }
 
-// hide returns the arguments that hide a folder, or a file with its whole folder, because a renewed key is
-// first written under another name. If programs need that folder, only the file is hidden.
+// hide returns the arguments that hide a path. For a file, they hide its whole folder, because a renewed key is
+// first written there under another name. If programs need that folder, only the file is hidden.
 func (b *Box) hide(path string) []string {
 	info, err := os.Stat(path)
 	if err != nil || !b.sees(path) {
@@ -121,7 +121,8 @@ func (b *Box) hide(path string) []string {
 func (b *Box) arguments(c *Cell, folder, tables string) []string {
 	home := []string{"--bind", c.own, c.home}
 	all := slices.Concat(b.system, home, b.data)
-	if c.home == c.own { // mount it last, because the worker's temporary folder may be hidden
+	// Mount the home folder last, because the worker's temporary folder may be hidden.
+	if c.home == c.own {
 		all = slices.Concat(b.system, b.data, home)
 	}
 	for _, path := range append([]string{folder}, c.shared...) {

@@ -49,7 +49,7 @@ func (b *Box) openCache() {
 // NoCache is the warning for a cache folder that can't be used.
 const NoCache = "programs have no lasting cache, so each process downloads its models again; choose another --cache-dir"
 
-// linkCache makes ~/.cache the user's cache folder. The operator may have deleted that folder.
+// linkCache links ~/.cache to the user's cache folder. The operator may have deleted that folder.
 func (c *Cell) linkCache() error {
 	if c.box.cache == "" {
 		return nil

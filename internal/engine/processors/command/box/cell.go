@@ -63,7 +63,7 @@ func (c *Cell) Sandboxed() bool { return c != nil && c.box.bwrap != "" }
 type Command struct {
 	Path      string
 	Argv, Env []string
-	// More are the open files after standard error.
+	// More are additional open files, whose descriptors follow standard error.
 	More []*os.File
 }
 
@@ -88,8 +88,8 @@ func (c *Command) pipe(data []byte) error {
 	return nil
 }
 
-// Command prepares the executable at path to run in the cell. folder has the job's uploads, if any, and
-// tables has the copies of its tables.
+// Command prepares the executable at path to run in the cell. The folder argument is the folder with the job's
+// uploads, if any, and tables is the folder with the copies of the job's tables.
 func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Command, error) {
 	for _, text := range slices.Concat(argv, env, []string{path, folder, tables}) {
 		if strings.ContainsRune(text, 0) { // bwrap would read the rest as its own arguments
@@ -119,9 +119,9 @@ func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Comman
 	return command, nil
 }
 
-// splitEnv returns bwrap's own environment, which has only the variables that mark the process, and arguments
-// that set the program's. bwrap would obey a job's LD_PRELOAD before the sandbox exists. The arguments go
-// through a pipe, because all users can read a command line.
+// splitEnv returns the environment for bwrap itself, and the bwrap arguments that set the program's environment.
+// bwrap gets only the variables that mark the process, because it would obey a job's LD_PRELOAD before the sandbox
+// exists. The arguments are sent through a pipe, because all users can read a command line.
 func splitEnv(env []string) (own []string, text []byte) {
 	for _, entry := range env {
 		name, value, _ := strings.Cut(entry, "=")

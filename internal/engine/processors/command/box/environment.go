@@ -25,8 +25,8 @@ var (
 	inherited = Names{"PATH", "LANGUAGE", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR", "CUDA_DEVICE_ORDER"}
 )
 
-// MaySet reports whether a job may set a variable on a worker that restricts programs. A bare * in Env
-// doesn't allow that.
+// MaySet reports whether a job may set a variable on a worker that restricts programs. A bare * in Env doesn't
+// allow jobs to set variables.
 func (b *Box) MaySet(name string) bool {
 	if b == nil || harmless.has(name) {
 		return true

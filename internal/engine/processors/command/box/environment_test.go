@@ -6,8 +6,7 @@ import (
 	"testing"
 )
 
-// Programs get what is known to be harmless of the worker's environment, and what its
-// operator names.
+// Programs inherit the worker's harmless variables, and the variables that the operator names.
 func TestEnviron(t *testing.T) {
 	for _, name := range []string{"LC_TIME", "TERM", "HOME", "TMPDIR", "AWS_SECRET_ACCESS_KEY", "OMP_STACKSIZE", "LD_PRELOADED"} {
 		t.Setenv(name, "x")

@@ -36,8 +36,8 @@ func DivideGroup() (string, error) {
 	return "", errors.New("the system has no control groups of version 2")
 }
 
-// openGroups returns the group that a supervisor has divided, or else divides this process's own. It
-// removes the empty groups that a crashed worker has left.
+// openGroups returns the group that a supervisor has divided, or else divides this process's own group. It removes
+// the empty groups that a crashed worker left behind.
 func openGroups(divided string) (groups, error) {
 	if divided == "" {
 		path, err := DivideGroup()

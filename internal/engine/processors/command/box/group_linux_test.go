@@ -28,7 +28,7 @@ func read(t *testing.T, path ...string) string {
 	return string(text)
 }
 
-// A program's group bounds it, and tells what it had too little of.
+// A program's control group limits it, and reports which limit the program reached.
 func TestGroups(t *testing.T) {
 	path := tree(t, "cpu memory pids\n")
 	all, err := divide(path, 77)
@@ -67,7 +67,7 @@ func TestGroups(t *testing.T) {
 			t.Errorf("%+v: %t, %t", c, killed, bounded)
 		}
 	}
-	os.RemoveAll(at) // its files would go with it
+	os.RemoveAll(at) // a real group's files would vanish with it
 	if err := cell.Close(); err != nil {
 		t.Error(err)
 	}
@@ -81,7 +81,7 @@ func TestAGroupThatCantBeDivided(t *testing.T) {
 	if err := os.Remove(busy + "/cgroup.subtree_control"); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Mkdir(busy+"/cgroup.subtree_control", 0o755); err != nil { // which can't be written
+	if err := os.Mkdir(busy+"/cgroup.subtree_control", 0o755); err != nil { // a folder can't be written like a file
 		t.Fatal(err)
 	}
 	if _, err := divide(busy, 77); err == nil || read(t, busy, "cgroup.procs") != "77" {

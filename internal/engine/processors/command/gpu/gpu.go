@@ -19,8 +19,8 @@ const Variable = "CUDA_VISIBLE_DEVICES"
 
 var deviceName = regexp.MustCompile(`^\w[\w/-]{0,99}$`)
 
-// Find returns the GPUs of a list such as "0,1", or "none". If the list is empty, it returns those of
-// Variable, or else those of the machine.
+// Find parses a list of GPUs such as "0,1" or "none". If the list is empty, it returns the GPUs named in Variable,
+// or else all GPUs of the machine.
 func Find(list string) ([]string, error) {
 	switch list {
 	case "":
@@ -41,7 +41,8 @@ func visible() (names []string) {
 		return names
 	}
 	files, _ := filepath.Glob("/dev/nvidia[0-9]*")
-	for i := range min(len(files), needs.MaxGPUs) { // CUDA counts from 0, whichever files a container has
+	// CUDA numbers the GPUs from 0, regardless of which device files a container has.
+	for i := range min(len(files), needs.MaxGPUs) {
 		names = append(names, strconv.Itoa(i))
 	}
 	return names
@@ -59,8 +60,8 @@ func split(list string) (names []string, complete bool) {
 	return names, true
 }
 
-// Files returns the device files of the driver and of all GPUs. CUDA's numbers would change if a process
-// saw only some.
+// Files returns the device files of the driver and of all GPUs. A process must see all of them, because otherwise
+// CUDA would number the GPUs differently.
 func Files() []string {
 	files, _ := filepath.Glob("/dev/nvidia*")
 	return files

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// someWords are words as languages have them: some frequent, most rare.
+// someWords returns words with the frequencies of a natural language: a few are frequent, and most are rare.
 func someWords(n int) []string {
 	r := rand.New(rand.NewPCG(1, 2))
 	frequent := rand.NewZipf(r, 1.1, 4, 50_000)
@@ -25,7 +25,7 @@ func someWords(n int) []string {
 	return words
 }
 
-// BenchmarkAdd is what a value costs that is emitted.
+// BenchmarkAdd measures the cost of emitting one value.
 func BenchmarkAdd(b *testing.B) {
 	words := someWords(1 << 20)
 	g := NewGather(sums(b))
@@ -36,7 +36,7 @@ func BenchmarkAdd(b *testing.B) {
 	}
 }
 
-// BenchmarkMerge is what a row costs in a merge of 16 streams.
+// BenchmarkMerge measures the cost per row of merging 16 streams.
 func BenchmarkMerge(b *testing.B) {
 	words := someWords(1 << 20)
 	o := sums(b)

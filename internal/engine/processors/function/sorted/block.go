@@ -36,7 +36,7 @@ func newBlock[V any](batch arrow.RecordBatch, codec Codec[V]) (*block[V], error)
 	}
 	batch.Retain()
 	b := &block[V]{offsets: keys.ValueOffsets(), values: values, batch: batch, prefixes: make([]uint64, len(values))}
-	if data := keys.Data().Buffers()[2]; data != nil { // the only key may be empty
+	if data := keys.Data().Buffers()[2]; data != nil { // the buffer is nil if the only key is empty
 		b.data = data.Bytes()
 	}
 	for i := range b.prefixes {
@@ -67,12 +67,12 @@ type segment[V any] struct {
 	from, to int
 }
 
-// before is the first row of the segment whose key is not less than p's.
+// before returns the first row of the segment whose key is not less than p's key.
 func (s segment[V]) before(p place[V]) int {
 	return s.from + sort.Search(s.to-s.from, func(i int) bool { return !place[V]{s.block, s.from + i}.less(p) })
 }
 
-// upTo is the first row of the segment whose key is greater than p's.
+// upTo returns the first row of the segment whose key is greater than p's key.
 func (s segment[V]) upTo(p place[V]) int {
 	return s.from + sort.Search(s.to-s.from, func(i int) bool { return p.less(place[V]{s.block, s.from + i}) })
 }

@@ -30,14 +30,14 @@ func NewGather[V any](o Options[V]) *Gather[V] {
 
 // Begin prepares a closed Gather for reuse. It keeps the table's memory if that fits the limit.
 func (g *Gather[V]) Begin(o Options[V]) {
-	// The other half is for copies while the table grows, and for garbage.
+	// The table gets half of the memory. The other half is for copies while the table grows, and for garbage.
 	g.options, g.limit, g.err = o, max(int(o.MemoryBytes/2), minLimit), nil
 	if g.table == nil || g.table.bytes() > g.limit {
 		g.table = newTable(o)
 	}
 }
 
-// Add combines a value with its key's. It copies the key. Err reports a failure.
+// Add combines a value with the existing value for its key. It copies the key. Failures are reported by Err.
 func (g *Gather[V]) Add(key string, value V) {
 	if g.added++; !g.table.add(key, value) {
 		g.addSlowly(key, value)
@@ -129,7 +129,7 @@ func (g *Gather[V]) Finish(ctx context.Context, out func(arrow.RecordBatch) erro
 	if g.spill(); g.err != nil {
 		return g.err
 	}
-	g.table = nil // the merge needs its memory
+	g.table = nil // free the table's memory for the merge
 	inputs := make([]processor.Records, len(g.runs))
 	for i, r := range g.runs {
 		inputs[i] = r.records()

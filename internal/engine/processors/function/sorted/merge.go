@@ -37,8 +37,8 @@ func protect(f func() error) func() error {
 	}
 }
 
-// Merge merges sorted streams, given in source order, into one stream with each key once. A row stays in
-// memory only until every input has passed its key.
+// Merge merges sorted streams, given in source order, into one stream in which each key occurs once. A row stays
+// in memory only until every input has passed its key.
 func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
 	if len(inputs) > maxFanIn {
 		return cascade(ctx, inputs, o, out)
@@ -55,7 +55,7 @@ func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V],
 	return group.Wait()
 }
 
-// cascade first merges groups of adjacent inputs to disk.
+// cascade merges too many inputs for one pass. It first merges groups of adjacent inputs to disk.
 func cascade[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
 	var merged []processor.Records
 	for group := range slices.Chunk(inputs, maxFanIn) {
@@ -71,8 +71,8 @@ func cascade[V any](ctx context.Context, inputs []processor.Records, o Options[V
 	return Merge(ctx, merged, o, out)
 }
 
-// merger merges in rounds. A round takes the rows up to the smallest last key of the current blocks, because
-// later blocks have only greater keys. Each thread merges one key range.
+// merger merges in rounds. A round finds the smallest of the current blocks' last keys, and takes all rows up to
+// that key. This is safe because later blocks have only greater keys. Each thread merges one key range.
 type merger[V any] struct {
 	options Options[V]
 	streams []*stream[V]

@@ -19,7 +19,7 @@ const fileBuffer = 256 << 10
 // run is the path of a file with a sorted stream.
 type run string
 
-// writeRun writes the batches of fill to a new run.
+// writeRun writes the batches that fill produces to a new run.
 func writeRun(temp func() (string, error), fill func(out func(arrow.RecordBatch) error) error) (run, error) {
 	dir, err := temp()
 	if err != nil {

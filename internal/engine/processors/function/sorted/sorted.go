@@ -1,9 +1,9 @@
-// Package sorted aggregates values by key: in a hash table up to a memory limit, in sorted runs on disk
-// beyond it, and in sorted Arrow streams between batches. The caller decides how values are combined and
-// encoded.
+// Package sorted aggregates values by key. It keeps them in a hash table up to a memory limit, spills sorted
+// runs to disk beyond that limit, and passes sorted Arrow streams between batches. The caller decides how values
+// are combined and encoded.
 //
-// A sorted stream has a binary, strictly increasing column key, followed by the columns of the Codec.
-// Integer keys are encoded so that their bytes sort in numeric order.
+// A sorted stream has a binary column named key, which is strictly increasing, followed by the columns of
+// the Codec. Integer keys are encoded so that their bytes sort in numeric order.
 package sorted
 
 import "github.com/apache/arrow-go/v18/arrow"
@@ -12,7 +12,8 @@ const (
 	// batchRows and batchBytes limit a record batch. A merge holds two or three batches per input.
 	batchRows  = 32 << 10
 	batchBytes = 2 << 20
-	// maxFanIn is the most streams in one merge. More are first merged to disk in groups.
+	// maxFanIn is the maximum number of streams in one merge. If there are more, they are first merged to disk in
+	// groups.
 	maxFanIn = 64
 )
 

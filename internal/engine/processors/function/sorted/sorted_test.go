@@ -33,7 +33,7 @@ func sums(t testing.TB) Options[int64] {
 	}
 }
 
-// texts concatenates, so that a wrong order of combining shows.
+// texts returns options that combine values by concatenation, so that a wrong order is visible.
 func texts(t testing.TB) Options[string] {
 	return Options[string]{
 		Codec: Codec[string]{
@@ -91,7 +91,7 @@ func gathered[V any](t testing.TB, o Options[V], pairs []pair[V]) (g *Gather[V],
 	return g, sorted
 }
 
-// model does the same with a map.
+// model is the reference implementation: it combines the pairs with a map.
 func model[V any](combine func(a, b V) V, pairs []pair[V]) []pair[V] {
 	m := map[string]V{}
 	for _, p := range pairs {
@@ -152,8 +152,7 @@ func TestGatherInMemory(t *testing.T) {
 	}
 }
 
-// TestBatchesCanBeKept retains every batch, as a reader may, and looks at them
-// when all are there.
+// TestBatchesCanBeKept retains every batch, as a reader may, and checks them after the last one has arrived.
 func TestBatchesCanBeKept(t *testing.T) {
 	o := sums(t)
 	var pairs []pair[int64]
@@ -395,7 +394,7 @@ func FuzzMergeAgainstAMap(f *testing.F) {
 	})
 }
 
-// at is a temporary folder that is there already.
+// at returns a TempDir function for an existing folder.
 func at(dir string) func() (string, error) {
 	return func() (string, error) { return dir, nil }
 }

@@ -16,8 +16,8 @@ const (
 // table is a hash table with one value per key. An entry holds its key's first 8 bytes, and the arena holds
 // the rest. Updating a key allocates nothing, and usually touches two cache lines.
 type table[V any] struct {
-	// A slot has a hash in its upper half, and the entry's index plus one in its lower half; 0 is free. The
-	// number of slots is a power of two.
+	// Each slot holds a hash in its upper half, and the entry's index plus one in its lower half. A slot of 0 is
+	// free. The number of slots is a power of two.
 	slots   []uint64
 	mask    uint32
 	entries []entry[V]
@@ -44,7 +44,8 @@ func newTable[V any](o Options[V]) *table[V] {
 	}
 }
 
-// add combines a value with its key's. It returns false if the key is new and the table is full.
+// add combines a value with the existing value for its key. It returns false if the key is new and the table is
+// full.
 func (t *table[V]) add(key string, value V) bool {
 	prefix := prefixOf(key)
 	hash := hashOf(prefix, key)
@@ -104,7 +105,7 @@ func (t *table[V]) bytes() int {
 
 func entryBytes[V any]() int { return int(unsafe.Sizeof(entry[V]{})) }
 
-// grow makes room for one more key of the given length. It returns false if that exceeds limit.
+// grow makes room for one more key of the given length. It returns false if the table would then exceed limit.
 func (t *table[V]) grow(key, limit int) bool {
 	entries, arena, slots := cap(t.entries), cap(t.arena), len(t.slots)
 	if len(t.entries) == entries {

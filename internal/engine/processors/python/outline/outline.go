@@ -1,5 +1,5 @@
-// Package outline asks the parser of this machine's python3 what a module imports and defines. No code of the
-// module runs. The parser has no sandbox, so the texts must be the user's own.
+// Package outline uses the parser of the local python3 to find what a module imports and defines. It runs none of
+// the module's code. The parser is not sandboxed, so the texts must be the user's own.
 package outline
 
 import (
@@ -50,13 +50,13 @@ type Module struct {
 	Names map[string]Kind
 }
 
-// MayDefine reports whether the module can have a function, such as Cleaner.parse.
+// MayDefine reports whether the module may define the named function, such as Cleaner.parse.
 func (m Module) MayDefine(function string) bool {
 	first, _, _ := strings.Cut(function, ".")
 	return !m.Parsed || slices.ContainsFunc([]string{first, "*", "__getattr__"}, func(name string) bool { return m.Names[name] != "" })
 }
 
-// known has the outlines by text, so that the client and the planner of a run start one parser.
+// known caches outlines by module text, so that the client and the planner of a run start the parser only once.
 var (
 	mu    sync.Mutex
 	known = map[string]Module{}

@@ -33,7 +33,7 @@ const (
 	Severity_SEVERITY_REMARK Severity = 1
 	// Advice, or a guess about a mistake. --quiet hides it unless the job has failed.
 	Severity_SEVERITY_HINT Severity = 2
-	// The result may differ from what the user expects. --quiet hides it.
+	// The result may differ from what the user expects. --quiet hides only routine ones, such as skipped_existing.
 	Severity_SEVERITY_WARNING Severity = 3
 	// A fact that the user must see, even with --quiet.
 	Severity_SEVERITY_NOTICE Severity = 4

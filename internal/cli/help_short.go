@@ -46,7 +46,7 @@ var commonFlags = map[string][]commonFlag{
 		{"ssh", "run the batches on these machines"},
 		{"retries", "retry a failure this many times"},
 		{"timeout", "stop a run or call after this time, as in 30s"},
-		{"quiet", "hide progress and the summary"},
+		{"quiet", "hide progress and the summary, but not warnings"},
 	}),
 	"millrace describe": {
 		{"format", "the input's format, if it is not detected"},

@@ -185,3 +185,12 @@ func TestAStreamOverReplacedPartsGetsANote(t *testing.T) {
 		t.Error(got.stderr)
 	}
 }
+
+func TestQuietHidesOnlyRoutineWarnings(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/a.txt": "a\n", "in/_b.txt": "b\n"})
+	const line = "run --quiet --command cat in -o out --output-name {name} --skip-existing"
+	w.provoke(w.words(line), note.SkippedHidden)
+	if got := w.line(line + " --hidden"); got.status != 0 || got.stderr != "" {
+		t.Errorf("a run that skips an existing output says: %s", got.stderr)
+	}
+}

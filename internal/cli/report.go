@@ -68,7 +68,7 @@ type reportOptions struct {
 // addOutcomeFlags adds the flags of every command that waits for a job.
 func addOutcomeFlags(cmd *cobra.Command, o *reportOptions) {
 	f := cmd.Flags()
-	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
+	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary, but not warnings")
 	f.BoolVar(&o.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
 	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines; streams and incremental runs add to it")
 }
@@ -277,7 +277,7 @@ func (r *reporter) handle(event *pb.Event) {
 		r.showWaiting(view.WaitingLine(e.Waiting))
 	case *pb.Event_Note:
 		r.earlierBad = r.earlierBad || note.EarlierSetAside.Is(e.Note)
-		if e.Note.GetSeverity() == note.Notice || !r.options.quiet {
+		if !r.hides(e.Note) {
 			fmt.Fprintf(r.bar, "millrace: %s\n", view.Plain(e.Note.GetText()))
 		}
 	case *pb.Event_DeadLetter:
@@ -296,15 +296,39 @@ func (r *reporter) handle(event *pb.Event) {
 // showGuesses prints a stream's warnings as soon as the stream is planned. They can't wait for the summary,
 // because a stream may never end.
 func (r *reporter) showGuesses(job *pb.Job) {
-	if r.spec.GetFollow() == nil || r.options.quiet || r.options.explain || r.app.json {
+	if r.spec.GetFollow() != nil && !r.options.explain {
+		r.printWarnings(job)
+	}
+}
+
+// printWarnings prints the job's warnings that the user has not seen yet.
+func (r *reporter) printWarnings(job *pb.Job) {
+	if r.app.json {
 		return
 	}
 	for _, n := range note.Select(job.GetNotes(), note.Warning) {
-		if !note.Contains(r.guesses, n) {
+		if !r.hides(n) && !note.Contains(r.guesses, n) {
 			r.guesses = append(r.guesses, n)
-			fmt.Fprintln(r.bar, view.Plain(n.GetText()))
+			fmt.Fprintln(r.bar, view.Warning(n))
 		}
 	}
+}
+
+// routineWarnings are about speed or memory, or recur in the runs of a healthy job. Under cron, each would cause a mail.
+var routineWarnings = []*note.Kind{
+	note.Restarted, note.UnboundedDistinct, note.LargeBroadcast, note.SharedConcurrency, note.UnplannedAsync, note.LimitWaits,
+	note.SkippedExisting, note.SkippedChanged, note.RenamedFiles, note.WaitingInput,
+}
+
+// hides reports whether --quiet is set and hides a note. The flag never hides a sign that the result may be wrong.
+func (r *reporter) hides(n *pb.Note) bool {
+	switch n.GetSeverity() {
+	case note.Notice:
+		return false
+	case note.Warning:
+		return r.options.quiet && slices.ContainsFunc(routineWarnings, func(k *note.Kind) bool { return k.Is(n) })
+	}
+	return r.options.quiet
 }
 
 // showWaiting tells the user why the job is waiting. The reason appears in the progress bar. Without a
@@ -431,6 +455,7 @@ func (r *reporter) printOutcome() error {
 	defer r.printHints(r.retryHints())
 	switch {
 	case r.options.quiet:
+		r.printWarnings(r.summary.GetJob())
 		return nil
 	case r.app.json:
 		return r.app.printJSON(r.summary)

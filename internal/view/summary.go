@@ -19,10 +19,7 @@ func Summary(summary *pb.Summary) string {
 	var b strings.Builder
 	job, stats := summary.GetJob(), summary.GetJob().GetStats()
 	for _, n := range note.Select(job.GetNotes(), note.Warning) {
-		if note.Restarted.Is(n) {
-			b.WriteString("millrace: the job ")
-		}
-		fmt.Fprintln(&b, Plain(n.GetText()))
+		fmt.Fprintln(&b, Warning(n))
 	}
 	if n := note.NothingNew.In(job.GetNotes()); n != nil && api.Finished(job.GetState()) {
 		fmt.Fprintln(&b, "millrace:", Plain(n.GetText()))
@@ -58,6 +55,14 @@ func Summary(summary *pb.Summary) string {
 		}
 	}
 	return b.String() + "\n"
+}
+
+// Warning returns the line that shows a warning, without a line end.
+func Warning(n *pb.Note) string {
+	if note.Restarted.Is(n) {
+		return "millrace: the job " + Plain(n.GetText())
+	}
+	return Plain(n.GetText())
 }
 
 // RetrySummary describes a retry of dead letters: how many records succeeded, and where their output is.

@@ -97,7 +97,7 @@ class Events:
             case {"note": note} if self._failed and note["severity"] != "SEVERITY_NOTICE":
                 self.hints.append(note_text(note))
             case {"note": note}:
-                self.note(note_text(note), hint=note["severity"] != "SEVERITY_NOTICE")
+                self.note(note_text(note), hint=note["severity"] not in ("SEVERITY_NOTICE", "SEVERITY_WARNING"))
             case {"program_output": {"text": text}}:
                 self._progress.print(text if self._trusted else plain(text))
             case {"end": summary}:

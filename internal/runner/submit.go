@@ -4,8 +4,12 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -167,15 +171,24 @@ func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	return nil
 }
 
+// parentInQuery matches a quoted text in a query that may be a path with `..`.
+var parentInQuery = regexp.MustCompile(`['"]([^'"\n]*/)?\.\./[^'"\n]*['"]`)
+
 // makePathsAbsolute resolves a job's relative paths against the working directory, because the workers
-// have a different working directory.
+// have a different working directory. It refuses `..` after a symbolic link, because workers shorten link/../x to x.
 func makePathsAbsolute(spec *pb.JobSpec) error {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return fmt.Errorf("find the working directory: %w", err)
 	}
 	paths := []string{spec.GetSource().GetFolder(), spec.GetSink().GetFiles().GetFolder()}
-	for _, entry := range spec.GetSource().GetFiles() {
+	entries := slices.Concat(spec.GetSource().GetFiles(), slices.Sorted(maps.Values(spec.GetTables())))
+	for _, query := range jobspec.Queries(spec) {
+		for _, literal := range parentInQuery.FindAllString(*query, -1) {
+			entries = append(entries, strings.Trim(literal, `'"`))
+		}
+	}
+	for _, entry := range entries {
 		paths = append(paths, source.Below(spec.GetSource(), entry))
 	}
 	for _, path := range paths {

@@ -297,7 +297,7 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	if jobspec.IsResult(entry) {
 		return nil, false, Problemf("%s: only the command line fetches an earlier job's result, as the input or a table", entry)
 	}
-	if err := w.roots.Check(place); err != nil {
+	if err := checkPlace(place, w.roots); err != nil {
 		return nil, false, outside(place, err)
 	}
 	if w.roots.Plain() { // skipped with data roots, because the check would look outside them

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"path/filepath"
 	"runtime"
 	"slices"
 	"strings"
@@ -104,11 +105,20 @@ func Below(src *pb.Source, entry string) string {
 func Served(src *pb.Source, in *roots.Roots) error {
 	for _, entry := range src.GetFiles() {
 		entry, _ = location.CutChoices(entry)
-		if err := in.Check(Below(src, entry)); err != nil && !namesServer(entry) {
+		if err := checkPlace(Below(src, entry), in); err != nil && !namesServer(entry) {
 			return err
 		}
 	}
 	return nil
+}
+
+// checkPlace checks the path or pattern of an entry against the data roots. The listing shortens a/../b to b before
+// it opens anything, so the check does the same. A client refuses a path whose meaning that would change.
+func checkPlace(place string, in *roots.Roots) error {
+	if filepath.IsAbs(place) {
+		place = filepath.Clean(place)
+	}
+	return in.Check(place)
 }
 
 // namesServer reports whether an entry is a table in a catalog or a database. The network rules apply to such an

@@ -65,6 +65,26 @@ func TestAllowedPrograms(t *testing.T) {
 	c.done(c.run("result", id), "a\nb\n")
 }
 
+// A function that chooses no Python environment gets the worker's default one.
+func TestDefaultPythonEnvironment(t *testing.T) {
+	python := realPython(t)
+	w := parallel(t, map[string]string{"a.txt": "a\n", "f.py": "def f(line): return line * 2\n"})
+	c := w.newCluster(0)
+	for worker, environments := range map[string][]string{"only": {"ml"}, "default": {"ml", "default"}, "several": {"ml", "web"}} {
+		args := []string{"--data-root", c.dir, "--label", "has=" + worker}
+		for _, name := range environments {
+			args = append(args, "--python-env", name+"="+python)
+		}
+		c.startProgram(millrace, worker, args...)
+		c.attached(worker)
+		if got := c.submit("-q", "--label", "has="+worker, "--python", "f.py:f", "a.txt"); worker == "several" {
+			c.fails(got, "environments ml, web", "--python-env NAME")
+		} else {
+			c.done(got, "line\naa\n")
+		}
+	}
+}
+
 // Workers read and write only below their data roots, whatever paths a job names.
 func TestDataRoots(t *testing.T) {
 	w := parallel(t, map[string]string{

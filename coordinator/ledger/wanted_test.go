@@ -154,7 +154,7 @@ func TestAJobThatCannotRunStopsWantingWorkers(t *testing.T) {
 		started int
 	}{
 		{loopCase{name: "lack the label `gpu=yes`", submit: "labels=gpu:yes"}, 0},
-		{loopCase{name: "lack the processor `python:ml`", submit: "requires=python:ml"}, 1},
+		{loopCase{name: "have no Python environment named `ml`", submit: "requires=python:ml"}, 1},
 		{loopCase{name: "lack the 1 GPU", plan: wholeFiles(9) + " gpus=1000"}, 1},
 		{loopCase{name: "even new ones", plan: wholeFiles(9), stages: []int{900}, max: 1, life: 60}, 1},
 	} {

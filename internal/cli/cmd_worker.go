@@ -32,7 +32,12 @@ address of any cluster member, or use a --token. The worker prints its name and
 gossip address, and logs to standard error.
 
 Jobs can use only the files below --data-root and the programs listed with
---allow-command. All workers should see the same files at the same paths.
+--allow-command; --shell needs sh. All workers should see the same files at the
+same paths.
+
+Python functions need --python-env, or --allow-command python3. A job that
+chooses no environment gets the one named default, else python3 if that is
+allowed, else the only one. Keep environments outside the writable data roots.
 
 Batches run in a child process. If a job crashes it, or it exceeds --max-memory
 by a third (at least 768 MiB), the worker starts another within a second.
@@ -41,8 +46,12 @@ The first Ctrl-C, SIGTERM or SIGHUP drains the worker: it takes no new batches,
 waits up to --drain-within for running ones, hands back the rest, and exits. A
 second Ctrl-C or SIGTERM stops it immediately.`
 
-const workerExample = `  # Join a coordinator on this machine
+const workerExample = `  # Join a coordinator on this machine, for queries only
   millrace worker --data-root /data
+
+  # Also run any program, --shell, and Python with the packages of a venv
+  millrace worker --data-root /data --allow-command '*' \
+    --python-env default=/srv/venv
 
   # Join from another machine, with a token from millrace admin token create
   millrace worker --token mr1-MIID… --data-root /data
@@ -113,7 +122,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.List(&c.AllowConnect, "allow-connect", "address", "", "let jobs connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; add ?cert=FILE&key=FILE&ca=FILE for TLS, or ?read=true to let jobs read PostgreSQL; * for all")
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
 	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")
-	f.Pairs(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter", checkPythonEnv)
+	f.Pairs(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that choose none get the one named default", checkPythonEnv)
 	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
 	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
 	addExchangeFlag(f, &c.ExchangePort)

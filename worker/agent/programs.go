@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -100,16 +101,41 @@ func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonSte
 	if err != nil {
 		return nil, err
 	}
-	if name := function.GetOptions().GetEnvironment(); name != "" {
+	name := function.GetOptions().GetEnvironment()
+	if name == "" && function.GetOptions().GetInterpreter() == "" {
+		if name, err = a.defaultPython(allowed); err != nil {
+			return nil, err
+		}
+	}
+	if name != "" {
 		env, ok := a.pythons[name]
 		if !ok {
 			return nil, processor.Unable("this worker has no Python environment %q (see its --python-env)", name)
 		}
 		function = proto.CloneOf(function)
+		function.Options = cmp.Or(function.Options, &pb.PythonOptions{})
 		function.Options.Interpreter = env.Interpreter
 		allowed = append(slices.Clone(allowed), env.Interpreter)
 	}
 	return function, allowed.Check(python.Command(function), false, a.box)
+}
+
+// defaultEnvironment is the name of the Python environment for functions that choose none.
+const defaultEnvironment = "default"
+
+// defaultPython returns the environment for a function that names neither an environment nor an interpreter. It
+// returns "" for the python3 on the worker's PATH.
+func (a *Agent) defaultPython(allowed command.Allowed) (string, error) {
+	switch names := slices.Sorted(maps.Keys(a.pythons)); {
+	case slices.Contains(names, defaultEnvironment):
+		return defaultEnvironment, nil
+	case len(names) == 0, allowed.Has(jobspec.PythonInterpreter(nil)):
+		return "", nil
+	case len(names) == 1:
+		return names[0], nil
+	default:
+		return "", processor.Unable("this worker has the Python environments %s: choose one with --python-env NAME (in Python, python_env=NAME)", strings.Join(names, ", "))
+	}
 }
 
 // findPythons inspects the worker's Python environments. It runs their interpreters outside the sandbox, so jobs

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/joblog"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
@@ -102,6 +103,9 @@ func (a *Agent) processors() []string {
 	}
 	for _, name := range slices.Sorted(maps.Keys(a.pythons)) {
 		list = append(list, "python:"+name, "python:"+name+"="+a.pythons[name].Version)
+	}
+	if len(a.pythons) > 0 && !a.offered().Has(jobspec.PythonInterpreter(nil)) {
+		list = append(list, jobspec.PythonProcessor(nil)) // for functions that choose no environment: see defaultPython
 	}
 	return list
 }

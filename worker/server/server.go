@@ -18,6 +18,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/gossip"
@@ -138,7 +139,7 @@ func (s *Server) makeAgent() (err error) {
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
 		Labels: c.Labels, Host: c.Host, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
-		Roots: s.roots, AllowCommands: c.AllowCommands, Owner: c.Owner, Programs: &programs, Functions: c.Functions, DrainWithin: c.DrainWithin,
+		Roots: s.roots, AllowCommands: command.Allowed(c.AllowCommands).WithShells(), Owner: c.Owner, Programs: &programs, Functions: c.Functions, DrainWithin: c.DrainWithin,
 		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
 		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor, Exchange: s.exchange(),
 	})

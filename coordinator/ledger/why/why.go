@@ -177,10 +177,17 @@ func (r Reason) phrases() (one, many string) {
 	one, many = workerPhrases[r.Kind][0], workerPhrases[r.Kind][1]
 	if program, ok := strings.CutPrefix(r.Name, "command:"); ok && r.Kind == LacksProcessor {
 		phrase := fmt.Sprintf("may not run `%s` (start a worker with --allow-command %[1]s)", program)
-		if program == "*" {
+		switch program {
+		case "*":
 			phrase = "may not run uploaded programs (start a worker with --allow-command '*')"
+		case "python3":
+			phrase = "may not run `python3` (start a worker with --allow-command python3, or for a function with --python-env default=VENV)"
 		}
 		return phrase, phrase
+	}
+	if name, ok := strings.CutPrefix(r.Name, "python:"); ok && r.Kind == LacksProcessor {
+		phrase := fmt.Sprintf(" no Python environment named `%s` (workers name theirs with --python-env NAME=VENV)", name)
+		return "has" + phrase, "have" + phrase
 	}
 	if r.Name != "" {
 		one, many = fmt.Sprintf(one, r.Name), fmt.Sprintf(many, r.Name)

@@ -3,6 +3,8 @@ package command
 import (
 	"cmp"
 	"maps"
+	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -25,6 +27,34 @@ func Program(step *workpb.CommandStep) string {
 		return argv[0]
 	}
 	return ""
+}
+
+// Has reports whether a program is allowed.
+func (a Allowed) Has(program string) bool {
+	return slices.Contains(a, Any) || slices.Contains(a, program)
+}
+
+// WithShells adds the spellings that --shell uses for the allowed shells. So sh also allows /bin/sh, and /bin/bash
+// also allows bash, if both are the same file.
+func (a Allowed) WithShells() Allowed {
+	all := slices.Clone(a)
+	for _, shell := range []string{"/bin/sh", "bash"} {
+		isShell := func(name string) bool { return filepath.Base(name) == filepath.Base(shell) && sameProgram(name, shell) }
+		if !a.Has(shell) && slices.ContainsFunc(a, isShell) {
+			all = append(all, shell)
+		}
+	}
+	return all
+}
+
+// sameProgram reports whether two names or paths lead to the same file.
+func sameProgram(a, b string) bool {
+	file := func(name string) os.FileInfo {
+		path, _ := exec.LookPath(name)
+		info, _ := os.Stat(path) // a missing file matches nothing
+		return info
+	}
+	return os.SameFile(file(a), file(b))
 }
 
 // Processors returns the processor names that the worker announces for these programs.

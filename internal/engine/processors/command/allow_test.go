@@ -88,3 +88,12 @@ func TestLaunchers(t *testing.T) {
 		t.Errorf("with every program allowed: %q", got)
 	}
 }
+
+func TestAShellIsAllowedUnderItsOtherSpelling(t *testing.T) {
+	t.Setenv("PATH", "/bin")
+	for name, want := range map[string]bool{"sh": true, "cat": false, "/missing/sh": false} {
+		if got := (Allowed{name}).WithShells(); got.Has("/bin/sh") != want {
+			t.Errorf("%s allows %q", name, got)
+		}
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 )
@@ -23,7 +24,7 @@ type Environment struct {
 
 const (
 	inspectWithin = 30 * time.Second
-	inspection    = `import sys; print("%d.%d.%d" % sys.version_info[:3], sys.prefix, sys.base_prefix, getattr(sys, "_base_executable", sys.executable), sep="\n")`
+	inspection    = `import sys; print("%d.%d.%d" % sys.version_info[:3], sys.prefix, sys.base_prefix, getattr(sys, "_base_executable", sys.executable), *sys.path, sep="\n")`
 )
 
 // Inspect runs an interpreter, or the one in an environment's folder, and describes its environment.
@@ -39,11 +40,24 @@ func Inspect(path string) (Environment, error) {
 	defer cancel()
 	out, err := exec.CommandContext(ctx, path, "-I", "-c", inspection).Output()
 	lines := strings.Split(strings.TrimSpace(string(out)), "\n")
-	if err == nil && len(lines) != 4 {
+	if err == nil && len(lines) < 4 {
 		err = errors.New("the program doesn't answer like Python 3")
 	}
 	if err != nil {
 		return Environment{}, fmt.Errorf("%w; give the folder of a virtual environment, or an interpreter", err)
 	}
-	return Environment{Interpreter: path, Version: lines[0], Paths: append(lines[1:], path)}, nil
+	paths := append(slices.Clone(lines[1:4]), path)
+	for _, folder := range lines[4:] {
+		isInside := strings.HasPrefix(folder, lines[1]+"/") || strings.HasPrefix(folder, lines[2]+"/")
+		if holdsOnlyPackages(folder) && !isInside {
+			paths = append(paths, folder)
+		}
+	}
+	return Environment{Interpreter: path, Version: lines[0], Paths: paths}, nil
+}
+
+// holdsOnlyPackages reports whether a folder on the import path is one that pip installs into. Any other folder,
+// such as the project of an editable install, may hold secrets, so a sandbox shows it only with --allow-read.
+func holdsOnlyPackages(folder string) bool {
+	return filepath.Base(folder) == "site-packages" || filepath.Base(folder) == "dist-packages"
 }

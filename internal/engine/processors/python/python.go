@@ -109,7 +109,7 @@ func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.B
 	}
 	path, name, _ := jobspec.SplitPython(step.GetFunction())
 	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
-	f.afterProgram, f.unused = step.GetAfterProgram(), step.GetUnused()
+	f.afterProgram, f.unused, f.sandboxed = step.GetAfterProgram(), step.GetUnused(), in.Sandboxed()
 	if f.options.GetFilter() {
 		f.columns = []*workpb.Column{verdict}
 	}
@@ -141,6 +141,7 @@ type function struct {
 	path, name   string
 	called       string // the function's name in messages
 	shared       bool   // the worker runs other people's jobs
+	sandboxed    bool   // the processes see only some folders
 	options      *pb.PythonOptions
 	columns      []*workpb.Column // the columns of the results, if the stage declares them
 	asJSON       bool             // undeclared results are written as JSON lines

@@ -80,6 +80,10 @@ func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
 		detail.Message, detail.BadRecords = t.message(f, format.Where(bad.File, bad.Offset)), []*pb.BadRecord{format.ReportOf(bad)}
 		detail.Call = bad.Call
 	}
+	if t.sandboxed && f.kind == faultUnable && strings.Contains(f.reason, "No module named") {
+		detail.Message += "; if it is installed, the worker's sandbox hides it: start the worker with --python-env default=VENV, " +
+			"and with --allow-read FOLDER for an editable install"
+	}
 	if f.exit != nil {
 		detail.ExitStatus, detail.Signal = f.exit.GetExitStatus(), f.exit.GetSignal()
 		detail.Notes = f.exit.GetNotes()

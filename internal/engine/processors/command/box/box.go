@@ -97,6 +97,9 @@ func Open(config Config) (*Box, error) {
 	return b, nil
 }
 
+// Sandboxed reports whether programs run in a sandbox.
+func (b *Box) Sandboxed() bool { return b != nil && b.bwrap != "" }
+
 // tryWithin is the timeout for testing the sandbox.
 const tryWithin = 10 * time.Second
 

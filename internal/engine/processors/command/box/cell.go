@@ -57,7 +57,7 @@ func (c *Cell) Share(folders ...string) {
 
 // Sandboxed reports whether the program runs under bubblewrap. If a signal kills such a program, the exit
 // status is 128 plus the signal's number.
-func (c *Cell) Sandboxed() bool { return c != nil && c.box.bwrap != "" }
+func (c *Cell) Sandboxed() bool { return c != nil && c.box.Sandboxed() }
 
 // Command is a program, ready to start.
 type Command struct {
@@ -102,7 +102,7 @@ func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Comman
 	ways := withResolved(path)
 	for _, at := range ways {
 		if !c.box.sees(at) && (folder == "" || !inside(folder, at)) {
-			return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker (--allow-read adds folders)", at)
+			return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker (--allow-read adds folders, and --python-env default=VENV a Python environment)", at)
 		}
 	}
 	filter, err := keyringFilter()

@@ -169,7 +169,7 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object 
 // These patterns describe the syntax that ParseDuration and ParseBytes accept.
 const (
 	durationPattern = `^[+-]?([0-9]*\.?[0-9]+(d|h|ms|m|s|us|µs|ns))+$|^0$`
-	bytesPattern    = `^[0-9]+((\.[0-9]+)? ?([KMGT]iB|[kKMGT]B)|(\.0+)? ?B?)$`
+	bytesPattern    = `^[0-9]+((\.[0-9]+)? ?[kKmMgGtT][iI]?[bB]?|(\.0+)? ?[bB]?)$`
 )
 
 func number(kind string, limit bound) object {

@@ -108,7 +108,7 @@ func TestSchemaPatternsMatchTheParsers(t *testing.T) {
 			t.Errorf("duration %q: the parser returns %v, but the pattern's match is %v", s, err, durations.MatchString(s))
 		}
 	}
-	for _, s := range []string{"1", "64MiB", "1.5GB", "2 kB", "7B", "0.5", "1.5B", "2.0", "0.5kB", "1e3", "MiB", "0x10", "x", ""} {
+	for _, s := range []string{"1", "64MiB", "1.5GB", "2 kB", "7B", "0.5", "1.5B", "2.0", "0.5kB", "1e3", "MiB", "0x10", "x", "", "1G", "4Gi", "2gb", "1iB"} {
 		if _, err := ParseBytes(s); (err == nil) != sizes.MatchString(s) {
 			t.Errorf("size %q: the parser returns %v, but the pattern's match is %v", s, err, sizes.MatchString(s))
 		}
@@ -128,7 +128,7 @@ func TestParseDurationsAndSizes(t *testing.T) {
 		}
 	}
 	for s, want := range map[string]int64{
-		"0": 0, "1KiB": 1024, "1kB": 1000, "1.5MiB": 3 << 19, "9223372036854775807": 1<<63 - 1,
+		"0": 0, "1KiB": 1024, "1kB": 1000, "1G": 1 << 30, "4Gi": 4 << 30, "2mb": 2e6, "1.5MiB": 3 << 19, "9223372036854775807": 1<<63 - 1,
 	} {
 		if got, err := ParseBytes(s); err != nil || got != want {
 			t.Errorf("%q is %d (%v), want %d", s, got, err, want)

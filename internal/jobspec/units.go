@@ -66,22 +66,25 @@ func durationOf(nanos float64) time.Duration {
 	return time.Duration(nanos)
 }
 
-// byteUnits are the units of sizes. "B" is last, because it is a suffix of the others.
+// byteUnits are the units of sizes, in lower case. A single letter is a power of 1,024, as in Slurm and Docker. "b"
+// is last, because it is a suffix of others.
 var byteUnits = [...]struct {
 	name string
 	size float64
 }{
-	{"KiB", 1 << 10}, {"MiB", 1 << 20}, {"GiB", 1 << 30}, {"TiB", 1 << 40},
-	{"kB", 1e3}, {"KB", 1e3}, {"MB", 1e6}, {"GB", 1e9}, {"TB", 1e12},
-	{"B", 1},
+	{"kib", 1 << 10}, {"mib", 1 << 20}, {"gib", 1 << 30}, {"tib", 1 << 40},
+	{"ki", 1 << 10}, {"mi", 1 << 20}, {"gi", 1 << 30}, {"ti", 1 << 40},
+	{"k", 1 << 10}, {"m", 1 << 20}, {"g", 1 << 30}, {"t", 1 << 40},
+	{"kb", 1e3}, {"mb", 1e6}, {"gb", 1e9}, {"tb", 1e12},
+	{"b", 1},
 }
 
 const bytesHint = "a size such as 64MiB, 1.5GB or a whole number of bytes"
 
-// ParseBytes parses a size such as "64MiB" (powers of 1,024), "1.5GB" (powers of 1,000) or
+// ParseBytes parses a size such as "64MiB" or "64M" (powers of 1,024), "1.5GB" (powers of 1,000) or
 // "4096".
 func ParseBytes(s string) (int64, error) {
-	number, unit := strings.TrimSpace(s), 1.0
+	number, unit := strings.ToLower(strings.TrimSpace(s)), 1.0
 	for _, u := range byteUnits {
 		if rest, ok := strings.CutSuffix(number, u.name); ok {
 			number, unit = strings.TrimSpace(rest), u.size

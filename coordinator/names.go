@@ -47,9 +47,9 @@ func (n jobNames) number(name string) (plan.JobID, error) {
 	case ours && err == nil && id > 0 && n.name(plan.JobID(id)) == name:
 		return plan.JobID(id), nil
 	case !ours && jobIDPattern.MatchString(name):
-		return 0, rpc.Errorf(api.NotFound, "there is no job %s: it is not in the store that this coordinator uses; names of its jobs look like %s", name, n.name(1))
+		return 0, rpc.Errorf(api.NotFound, "there is no job %s: it is not in the store that this coordinator uses; the IDs of its jobs look like %s", name, n.name(1))
 	}
-	return 0, rpc.Errorf(api.NotFound, "there is no job %s: names of this coordinator's jobs look like %s", protocol.Clip(strconv.Quote(name), maxNameShown), n.name(1))
+	return 0, rpc.Errorf(api.NotFound, "there is no job %s: the IDs of this coordinator's jobs look like %s", protocol.Clip(strconv.Quote(name), maxNameShown), n.name(1))
 }
 
 // maxNameShown is how many bytes of an invalid name an error quotes.

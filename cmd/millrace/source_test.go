@@ -210,7 +210,7 @@ func TestTablesThatChange(t *testing.T) {
 		t.Run(format, func(t *testing.T) {
 			w := parallel(t, map[string]string{"rows.csv": "k,v\n" + strings.Repeat("x,1\n", 1000)})
 			w.convert("rows.csv", "a."+format)
-			cmd := w.command("run", "--log", "info", "--delay", "5s", "--sql", "SELECT sum(v) FROM input", "a."+format)
+			cmd := w.command("run", "--log", "info", "--start-after", "5s", "--sql", "SELECT sum(v) FROM input", "a."+format)
 			out, err := cmd.StderrPipe()
 			if err != nil {
 				t.Fatal(err)

@@ -9,8 +9,8 @@ import (
 
 // The error messages for a command that needs a job ID and got none.
 const (
-	whichJob  = "which job? Give a job ID from millrace list"
-	whichJobs = "which jobs? Give job IDs from millrace list"
+	whichJob  = "which job? Give an ID or a name from millrace list"
+	whichJobs = "which jobs? Give IDs or names from millrace list"
 )
 
 // exactlyOne returns a validator that requires exactly one argument. If the argument is missing, the

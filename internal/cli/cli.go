@@ -316,7 +316,7 @@ retries failed batches, and returns the results in order.`,
 
   # Start a cluster and submit a job, each in its own terminal
   millrace coordinator
-  millrace worker --data-root /data --allow-command wc
+  millrace worker --data-root /data --allow-command '*'
   millrace submit --wait job.yaml
 
   # See more examples, the flags of a job, and further help topics

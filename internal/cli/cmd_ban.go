@@ -2,10 +2,13 @@ package cli
 
 import (
 	"context"
+	"os"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -16,8 +19,9 @@ func (a *app) banCommand() *cobra.Command {
 refuse its certificates and tokens, until millrace admin unban lifts the ban.
 The person's jobs keep running unless you add --cancel.
 
-NAME is the name in a certificate, or the name of a token. Banning a token also
-bans every worker that joined with it. Only operators can ban.`,
+NAME is the name in a certificate or token, or the token itself, or its file.
+Banning a token also bans every worker that joined with it. Only operators can
+ban.`,
 		Example: "  millrace admin ban anna --cancel\n  millrace admin ban rack7-3\n  millrace admin ban --list",
 	}
 	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's live jobs")
@@ -33,8 +37,28 @@ bans every worker that joined with it. Only operators can ban.`,
 		if *listing {
 			return a.listBans(ctx, conn)
 		}
-		return a.ban(ctx, conn, args[0], *cancel)
+		name, err := bannedName(args[0])
+		if err != nil {
+			return err
+		}
+		return a.ban(ctx, conn, name, *cancel)
 	})
+}
+
+// bannedName returns the name in a token or in a token's file. It returns any other argument unchanged.
+func bannedName(arg string) (string, error) {
+	if info, err := os.Stat(arg); err == nil && !info.Mode().IsRegular() {
+		return arg, nil
+	}
+	text, _ := readToken(arg) // a name is usually no file
+	if !strings.HasPrefix(text, identity.TokenPrefix) || len(text) <= maxUserBytes {
+		return arg, nil
+	}
+	token, err := identity.ReadToken(text)
+	if err != nil {
+		return "", usage("%w", err)
+	}
+	return token.Name(), nil
 }
 
 func (a *app) ban(ctx context.Context, conn *connection, name string, cancel bool) error {
@@ -78,12 +102,16 @@ too. After a theft, keep the ban and give the owner a token with another name.`,
 		Args:    exactlyOne("which name? millrace admin ban --list shows the banned names"),
 	}
 	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		if err := conn.Unban(ctx, args[0]); err != nil {
+		name, err := bannedName(args[0])
+		if err != nil {
+			return err
+		}
+		if err := conn.Unban(ctx, name); err != nil {
 			return conn.callError(ctx, err)
 		}
 		if a.json {
 			return a.printJSONLine(&pb.BanResponse{})
 		}
-		return a.print("%s is no longer banned\n", args[0])
+		return a.print("%s is no longer banned\n", name)
 	})
 }

@@ -59,3 +59,19 @@ func TestABanHoldsOnEveryCoordinator(t *testing.T) {
 	w.want(second.ask("admin", "unban", "--pki", "pki", "anna"), 0, "anna is no longer banned\n")
 	second.output(w.run("", "list"))
 }
+
+func TestBanTakesATokenOrItsFile(t *testing.T) {
+	w := newWorld(t, nil)
+	w.run("", "admin", "certs", "pki")
+	created := w.run("", "admin", "token", "create", "--ca", "pki", "--role", "worker")
+	token := w.output(created)
+	w.write("w.token", token)
+	for _, arg := range []string{token, w.dir + "/w.token"} {
+		if name, err := bannedName(arg); err != nil || !strings.HasSuffix(created.stderr, "admin ban "+name+"\n") {
+			t.Errorf("the name is %.40q (%v), but token create says %q", name, err, created.stderr)
+		}
+	}
+	if _, err := bannedName(token[:100]); err == nil {
+		t.Error("a part of a token counts as a name")
+	}
+}

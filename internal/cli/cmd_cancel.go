@@ -14,7 +14,8 @@ func (a *app) cancelCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "cancel [ID…]", Short: "Cancel jobs", SuggestFor: []string{"kill", "stop"},
 		Long: `End jobs before they are done. Running batches are stopped, and no output is
-committed. Name the jobs, or select a cluster's jobs with --user or --live.`,
+committed. Give the IDs or names of jobs, or select a cluster's jobs with --user
+or --live. A name that several live jobs share is refused.`,
 		Example: "  millrace cancel k3x9a-7 --reason 'wrong input'\n  millrace cancel --user anna",
 	}
 	user := cmd.Flags().String("user", "", "cancel the live jobs of the user with this `name`")

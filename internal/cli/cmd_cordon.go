@@ -1,7 +1,10 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -22,11 +25,27 @@ so it survives a restart. A host's name selects the workers that it has now.`,
 }
 
 func (a *app) uncordonCommand() *cobra.Command {
-	cmd, _ := a.selectorCommand("uncordon", "Give batches to cordoned workers again", "Give batches to cordoned workers again.",
+	cmd, _ := a.selectorCommand("uncordon", "Give batches to cordoned workers again",
+		"Give batches to cordoned workers again. This doesn't undo a drain.",
 		"  millrace workers uncordon rack7-3",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Uncordon(ctx, selector)
-			return &pb.UncordonWorkersResponse{Workers: workers}, err
+			return &pb.UncordonWorkersResponse{Workers: workers}, cmp.Or(err, checkNoneDrains(workers))
 		})
 	return cmd
+}
+
+// checkNoneDrains returns an error if some of the uncordoned workers will exit anyway.
+func checkNoneDrains(workers []*pb.Worker) error {
+	var names []string
+	for _, w := range workers {
+		if w.GetState() == pb.WorkerState_WORKER_STATE_DRAINING {
+			names = append(names, w.GetName())
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return fmt.Errorf("uncordon can't undo a drain, so %s will still exit: start millrace worker there again; to take a worker out only for a while, use millrace workers cordon",
+		strings.Join(names, ", "))
 }

@@ -28,7 +28,7 @@ rest. Dead letters are kept as long as the job.`
 
 func (a *app) deadCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "dead", Short: "Inspect the bad records that a job set aside", Long: deadLong, Args: cobra.NoArgs,
+		Use: "dead", Short: "Inspect the bad records that a job set aside", Long: deadLong, Args: noSubcommand,
 		Example: `  # List the errors, then show one record in full
   millrace dead list k3x9a-7
   millrace dead show k3x9a-7 12

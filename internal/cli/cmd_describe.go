@@ -5,6 +5,8 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"os"
+	"regexp"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -36,6 +38,9 @@ const describeExample = `  # Describe a file, or all files of a folder
   # List the columns that have NULLs
   millrace describe --json orders.csv | jq '.columns[] | select(.nulls > 0)'`
 
+// plainWord matches an argument that may be a job's ID or name, and is no pattern or URL.
+var plainWord = regexp.MustCompile(`^\w[\w -]*$`)
+
 func (a *app) describeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "describe (file, folder or pattern)…", Short: "Show the format and the columns of files, with a summary",
@@ -46,6 +51,9 @@ func (a *app) describeCommand() *cobra.Command {
 	addOutcomeFlags(cmd, &job.report)
 	groupFlags(cmd, allRunGroups())
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
+		if _, err := os.Lstat(args[0]); err != nil && plainWord.MatchString(args[0]) {
+			return failed(fmt.Errorf("%s: no such file or folder; describe is for files: for a job, use millrace get, and for workers, millrace workers", args[0]))
+		}
 		if job.Job, err = job.flags.ParseInput(args); err != nil {
 			return &exitError{statusUsage, err}
 		}

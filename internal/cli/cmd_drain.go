@@ -17,6 +17,7 @@ func (a *app) drainCommand() *cobra.Command {
 		`Drain workers: they take no new batches, finish the running ones, and exit.
 Batches that are still running after --within restart on other workers. The
 command lists the selected workers. A host's name selects all its workers.
+A drain can't be undone; to take a worker out for a while, use cordon.
 
 With --coordinator, the leader stops instead. It refuses unless a standby has
 read its whole log from the same store.`,

@@ -20,9 +20,12 @@ import (
 const getLong = `Show a job's state, its statistics, and why it is waiting or has failed. Batches
 that ran again because their output was lost are counted separately.
 
---watch shows the progress until the job ends, and then a summary. The exit
-status is 1 if the job failed, was cancelled or set records aside. Ctrl-C stops
-watching; the job keeps running.
+In place of an ID, all commands take a job's --name or --key. That means your
+newest job of this name.
+
+--watch, or millrace wait ID, shows the progress until the job ends, and then a
+summary. The exit status is 1 if the job failed, was cancelled or set records
+aside. Ctrl-C stops watching; the job keeps running.
 
 --explain shows the job's stages and queries, how its input is split into
 batches, and why it is waiting. To see a plan without running a job, use
@@ -42,7 +45,7 @@ const getExample = `  millrace get k3x9a-7
 func (a *app) getCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "get ID", Short: "Show a job's status, its progress or its plan", SuggestFor: []string{"status", "show", "inspect"},
-		Long: getLong, Example: getExample,
+		Long: getLong, Example: getExample, Aliases: []string{"wait"},
 	}
 	flags := cmd.Flags()
 	watch := flags.BoolP("watch", "w", false, "show the job's progress until it ends")
@@ -51,6 +54,7 @@ func (a *app) getCommand() *cobra.Command {
 	o := &reportOptions{}
 	a.addReportFlags(cmd, o)
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		*watch = *watch || cmd.CalledAs() == "wait"
 		if *watch && *explain || *leases && (*watch || *explain) {
 			return usage("--watch, --explain and --leases show different things: keep one")
 		}

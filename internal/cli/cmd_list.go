@@ -28,14 +28,14 @@ func (a *app) listCommand() *cobra.Command {
 		Long: `List your runs on this machine and the jobs of the cluster, newest first. With
 --server or --store, only that place is listed.`,
 		Example: "  millrace list\n  millrace list --bookmarks\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",
-		Args:    cobra.NoArgs,
+		Args:    noSubcommand,
 	}
 	limit := cmd.Flags().IntP("limit", "n", 100, "list the newest `N` jobs, up to 1000, and all older ones that have not ended")
 	filter, flags := &pb.ListJobsRequest{}, cmd.Flags()
 	flags.StringVar(&filter.User, "user", "", "list only the jobs of the user with this `name`")
 	flags.BoolVar(&filter.Live, "live", false, "list only jobs that have not ended")
 	flags.BoolVar(&filter.Ended, "ended", false, "list only jobs that have ended")
-	flags.Var(stateFlag[pb.JobState]{&filter.State}, "state", "list only jobs in this `state`, such as failed")
+	flags.Var(stateFlag[pb.JobState]{&filter.State}, "state", "list only jobs in this `state`, such as failed, or partial for a job with failed runs or bad records")
 	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
 	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have set bad records aside")
 	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
@@ -62,11 +62,22 @@ func (a *app) listCommand() *cobra.Command {
 		if isCut {
 			defer fmt.Fprintf(a.stderr, "millrace: older jobs are left out: --skip %d lists them\n", filter.Skip+filter.Limit)
 		}
+		if filter.State == pb.JobState_JOB_STATE_FAILED && err == nil {
+			defer p.noteIfPartial(ctx, filter)
+		}
 		if a.json {
 			return cmp.Or(a.printJSON(&pb.ListJobsResponse{Jobs: jobs}), err)
 		}
 		return cmp.Or(a.printTable(view.PlacedJobTable(jobs, time.Now())), err)
 	})
+}
+
+// noteIfPartial says that a list of failed jobs lacks the partial ones, whose exit status is also 1.
+func (p *places) noteIfPartial(ctx context.Context, failed *pb.ListJobsRequest) {
+	filter := &pb.ListJobsRequest{State: pb.JobState_JOB_STATE_PARTIAL, User: failed.User, Search: failed.Search, Limit: 1}
+	if jobs, _, _ := p.list(ctx, filter); len(jobs) > 0 {
+		fmt.Fprintln(p.app.stderr, "millrace: jobs that finished with failed runs or bad records are left out: --state partial lists them")
+	}
 }
 
 // isAbsent reports whether an error can be ignored: the cluster is down, and the user didn't ask for it with

@@ -131,8 +131,12 @@ func firstGiven(flags *pflag.FlagSet) (name string) {
 // findRetried sets the ID of the job to retry, and returns its record as places.find does.
 func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retryOptions) (*record.Record, error) {
 	if !o.takesNewest {
-		o.request.Id = args[0]
-		return p.find(ctx, args[0])
+		id, err := p.idOf(ctx, args[0])
+		if err != nil {
+			return nil, err
+		}
+		o.request.Id = id
+		return p.find(ctx, id)
 	}
 	workDir, err := os.Getwd()
 	if err != nil {

@@ -29,11 +29,16 @@ millrace run, except those that describe machines: --ssh, --slots, --store,
 --gpu-devices and --exchange-port.
 
 With --wait, --web or --report, the command shows progress and prints the
-result. Ctrl-C stops the waiting, but the job keeps running.
+result. Ctrl-C stops the waiting, but the job keeps running. Otherwise, fetch
+the result with millrace result. By default it expires an hour after the job
+ends: see --keep.
 
 Workers read the input and write output folders, so these paths must be below
 their data roots. Relative paths start at your working directory. A single
 output file (-o out.parquet) is written on this machine, and needs --wait.
+
+Programs and --shell need workers with --allow-command, and Python functions
+need workers with --python-env: see millrace worker --help.
 
 Use --upload if the workers can't see your files. It copies the input and the
 tables to the coordinator's store, along with files that the command names by a
@@ -48,9 +53,9 @@ const submitExample = `  # Count requests by status, and wait for the result
   millrace submit --wait '/data/logs/*.csv' --sql \
     'SELECT status, count(*) AS n FROM input GROUP BY status ORDER BY n DESC'
 
-  # Submit a job file, and fetch the result later
-  id=$(millrace submit job.yaml)
-  millrace result $id -o result.csv
+  # Submit a job file, and fetch the result later by the job's name or ID
+  millrace submit --name report --keep 1d job.yaml
+  millrace result report -o result.csv
 
   # Upload a script and files that the workers don't have
   millrace submit --wait --upload --command ./clean.sh data/*.csv
@@ -62,8 +67,8 @@ const submitExample = `  # Count requests by status, and wait for the result
   millrace submit --incremental /data/logs -o /data/errors/ \
     --sql 'FROM input WHERE status >= 500'
 
-  # Use another coordinator, and keep the result for a day
-  millrace submit --server coordinator.example:7400 --keep 1d job.yaml
+  # Use another coordinator
+  millrace submit --server coordinator.example:7400 job.yaml
 
   # Show the plan without running the job
   millrace submit --explain --sql 'SELECT median(x) FROM input' '/data/*.csv'`
@@ -99,6 +104,7 @@ type submitOptions struct {
 	user         string
 	temporaryKey bool
 	dryRun       bool
+	hasKeep      bool // --keep is set
 	memoryBytes  int64
 	server       *pflag.Flag
 }
@@ -124,10 +130,10 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	f.VarP(settings.Func("time", func(s string) error {
 		keep, err := settings.Time(0)(s)
-		o.Request = append(o.Request, api.KeepFor(keep))
+		o.Request, o.hasKeep = append(o.Request, api.KeepFor(keep)), true
 		return err
-	}), "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for)")
-	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for")
+	}), "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for, usually 1h)")
+	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for, usually 1h")
 	f.VarP(settings.Func("time", func(s string) error {
 		target, err := jobspec.ParseUntil(s, time.Now())
 		o.Request = append(o.Request, api.FinishBy(target))
@@ -191,6 +197,9 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 		if err != nil || waits {
 			return err
 		}
+		if storesResult := !runner.WorkersWriteResult(job.Spec) && job.Spec.GetFollow() == nil; storesResult && !o.hasKeep {
+			defer a.noteExpiry(r)
+		}
 		return a.printSubmitted(r.summary.GetJob())
 	})
 }
@@ -227,6 +236,13 @@ func (a *app) printSubmitted(job *pb.Job) error {
 		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.Plain(note.GetText()))
 	}
 	return a.print("%s\n", job.GetId())
+}
+
+// noteExpiry tells the user how to fetch the result of a job that was just submitted, and that it expires.
+func (a *app) noteExpiry(r *reporter) {
+	if !a.json && !r.options.quiet {
+		fmt.Fprintf(a.stderr, "millrace: fetch the result with millrace result %s; by default it expires an hour after the job ends (submit --keep 7d keeps it longer)\n", r.summary.GetJob().GetId())
+	}
 }
 
 // maxUserBytes limits the length of a user's name.

@@ -302,3 +302,24 @@ func TestKeyIsIdempotentWithCopiedInputs(t *testing.T) {
 	}
 	c.want(fromPipe("x\n2\n", upload...)("pipe"), 2, "", "differs from this one")
 }
+
+func TestSubmitSaysThatTheResultExpires(t *testing.T) {
+	c := newWorld(t, map[string]string{"a.txt": "a\n"}).cluster()
+	for flags, says := range map[string]bool{"": true, "--keep 1d": false, "-o out/": false, "-q": false} {
+		if got := c.ask(c.words("submit --command cat a.txt " + flags)...); got.status != 0 || strings.Contains(got.stderr, "expires") != says {
+			t.Errorf("%s: %+v", flags, got)
+		}
+	}
+}
+
+func TestSubmitTakesPathsThroughTheParentFolder(t *testing.T) {
+	c := newWorld(t, map[string]string{"in/a.txt": "a\n", "deep/sub/b.txt": ""}).cluster()
+	c.worker("w1")
+	if err := os.Symlink("deep/sub", c.dir+"/link"); err != nil {
+		t.Fatal(err)
+	}
+	c.want(c.ask("submit", "--wait", "--command", "cat", "deep/../in/*.txt"), 0, "a\n")
+	needSQL(t)
+	c.want(c.ask("submit", "--wait", "FROM read_text('link/../in/a.txt')"), 2, "", "symbolic link")
+	c.want(c.ask("submit", "--wait", "FROM t", "--table", "t=link/../in/a.txt"), 2, "", "symbolic link")
+}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"os"
@@ -30,7 +31,8 @@ const (
 func (a *app) tokenCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "token", Short: "Create tokens that let workers and people join",
-		Args: cobra.NoArgs,
+		Long: "Create tokens that let workers and people join. To revoke one, use millrace\nadmin ban.",
+		Args: noSubcommand,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	cmd.AddCommand(a.tokenCreateCommand())
@@ -75,7 +77,7 @@ type tokenJSON struct {
 }
 
 func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
-	isWorker := slices.Contains(o.roles, identity.Worker)
+	isWorker, isNamed := slices.Contains(o.roles, identity.Worker), o.name != ""
 	switch {
 	case len(o.roles) == 0:
 		return usage("--role is missing: use one or more of worker, client, operator")
@@ -91,6 +93,9 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	private.Protect(a.stdout) // with >FILE, the shell's umask may leave the token readable by others
 	if a.json {
 		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.valid).UTC().Truncate(time.Second)})
+	}
+	if !isNamed {
+		fmt.Fprintf(a.stderr, "To revoke this token and its workers, run: millrace admin ban %s\n", o.name)
 	}
 	return a.print("%s\n", token)
 }

@@ -4,6 +4,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/record"
 )
 
 const updateLong = `Replace a streaming job, to change its query, its types or its output. The new
@@ -27,8 +28,24 @@ func (a *app) updateCommand() *cobra.Command {
 	}
 	job, o := a.addClusterJobFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		o.Request = append(o.Request, api.Replacing(args[0]))
+		id, err := a.clusterIDOf(cmd, args[0])
+		if err != nil {
+			return err
+		}
+		o.Request = append(o.Request, api.Replacing(id))
 		return a.submit(cmd.Context(), job, args[1:], o)
 	}
 	return cmd
+}
+
+// clusterIDOf is places.idOf for a command that works only on a cluster's jobs.
+func (a *app) clusterIDOf(cmd *cobra.Command, word string) (string, error) {
+	p, err := a.openPlaces(cmd.Context(), cmd)
+	if err != nil {
+		return "", err
+	}
+	defer p.close()
+	p.namedServer = true
+	p.records, _ = record.Existing(cmd.Context(), "") // without receipts, only keys are unknown
+	return p.idOf(cmd.Context(), word)
 }

@@ -39,7 +39,7 @@ copied from the page shows the same, but grants no action.`,
 			return usage("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L", listen, defaultWeb)
 		}
 		if len(args) > 0 {
-			return p.withJob(ctx, args[0], func(conn *connection) error { return a.serveWeb(ctx, conn, listen, args[0]) })
+			return p.withJob(ctx, args[0], func(conn *connection, id string) error { return a.serveWeb(ctx, conn, listen, id) })
 		}
 		conn, err := p.cluster(ctx)
 		if err != nil {

@@ -37,7 +37,7 @@ A second table lists the pools of millrace up, and why their workers wait.`,
   millrace workers drain rack7-3      # let it finish its batches and exit
   millrace workers --json |
     jq -r '.workers[] | select(.state != "WORKER_STATE_READY").name'`,
-		Args: cobra.NoArgs,
+		Args: noSubcommand,
 	}
 	cmd.AddCommand(a.cordonCommand(), a.uncordonCommand(), a.drainCommand())
 	kind, flags := &pb.WorkerKind{}, cmd.Flags()

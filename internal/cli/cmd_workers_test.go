@@ -65,6 +65,17 @@ func TestCordonAndUncordon(t *testing.T) {
 	c.want(c.ask("workers", "cordon", "--label", "rack=9"), 1, "", "no worker has the label rack=9")
 }
 
+func TestUncordonRefusesADrainingWorker(t *testing.T) {
+	c := bookCluster(t)
+	c.fifo("started")
+	c.fifo("end")
+	c.submit("--command", "cat '"+c.dir+"/started' {}", ":::", c.dir+"/end")
+	c.release("started")
+	c.output(c.ask("workers", "drain", "w1", "--within", "10m"))
+	c.want(c.ask("workers", "uncordon", "w1"), 1, "", "can't undo a drain", "w1")
+	c.release("end")
+}
+
 func TestDrainByLabel(t *testing.T) {
 	c := newWorld(t, nil).cluster()
 	leaves := c.worker("w1", "--label", "rack=7")

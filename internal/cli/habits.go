@@ -39,6 +39,21 @@ var flagHabits = []habit{
 	{"cores cpu cpus memory gpus", "resources", "use --resources, such as cpu=4,memory=8Gi,nvidia.com/gpu=1"},
 	{"jobs P max-procs", "concurrency", "use -j N (--concurrency)"},
 	{"j jobs", "slots", ""},
+	{"mem memory mem-per-cpu", "max-memory", ""},
+	{"array", "command", "give the values after the command, as in --command 'PROGRAM {}' ::: $(seq 1 10)"},
+	{"dependency after depends-on", "upload", "run millrace wait ID && millrace submit …; or give job:ID as the input, to read that job's result"},
+	{"job-name J", "name", ""},
+	{"cpus-per-task", "cpus", ""},
+	{"time time-limit", "deadline", "use --deadline for the whole job, or --timeout for each run or call"},
+	{"begin", "start-after", ""},
+	{"delay", "start-after", "to space out runs or calls, use --rate, such as --rate 10/s; to postpone the job, use --start-after"},
+	{"keep-for ttl", "keep", ""},
+	{"keep", "keep-for", ""},
+	{"all A a", "reason", "use --live, which cancels all live jobs that you may cancel"},
+	{"all A a", "ended", "leave it out; the list has the live and the ended jobs of all users"},
+	{"w watch f follow", "ended", "millrace top shows the jobs as they change, and millrace wait ID follows one"},
+	{"w watch", "wanted", "millrace top shows the workers as they change"},
+	{"u", "user", ""},
 	{"o output", "json", ""},
 	{"server", "join", ""},
 	{"csv json markdown", "output-format", ""}, // DuckDB writes these with one dash
@@ -121,6 +136,20 @@ var otherSpellings = map[string]string{
 	"cordon": "workers cordon", "uncordon": "workers uncordon", "drain": "workers drain",
 	"certs": "admin certs", "token": "admin token", "ban": "admin ban", "unban": "admin unban",
 	"store": "admin store", "coordinators": "admin coordinators", "finish": "admin finish",
+	"sbatch": "submit", "apply": "submit", "squeue": "list", "sacct": "list", "ps": "list", "scancel": "cancel", "sinfo": "workers",
+}
+
+// commandHabits lists commands that users know from other tools, and that need more advice than another spelling.
+var commandHabits = []struct{ parent, typed, advice string }{
+	{"millrace", "down", "stop millrace up with Ctrl-C or kill, which also ends its workers; on Kubernetes, use kubectl delete"},
+	{"millrace", "whoami", "your jobs belong to the name in the token of millrace login, or else to your user name; millrace list shows each job's user"},
+	{"token", "list ls", "a cluster keeps no list of tokens; millrace admin ban --list shows the revoked ones"},
+	{"token", "revoke delete rm remove", "use millrace admin ban with the token, its file or its name"},
+	{"admin", "revoke", "use millrace admin ban with a person's name, or with a token, its file or its name"},
+	{"workers", "list ls get describe status", "millrace workers alone lists them, and --json adds the details"},
+	{"workers", "stop delete rm remove", "use millrace workers drain NAME"},
+	{"list", "jobs runs", "millrace list alone lists them"},
+	{"list", "workers nodes", "use millrace workers"},
 }
 
 // rootArgs rejects an unknown command in args[0], and suggests a command with a similar name. If
@@ -129,14 +158,25 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0:
 		return nil
-	case args[0] == "down":
-		return usage(`unknown command "down": stop millrace up with Ctrl-C or kill, which also ends its workers; on Kubernetes, use kubectl delete`)
 	case jobflags.IsQuery(args[0]):
 		return usage(howToQuery)
 	case jobflags.IsSQL(args[0]), jobflags.IsJobFile(args[0]):
 		return usage("unknown command %q; to run this file: millrace run %s", args[0], args[0])
 	}
+	return noSubcommand(cmd, args)
+}
+
+// noSubcommand rejects any argument as an unknown command, and adds advice or the names of similar commands.
+func noSubcommand(cmd *cobra.Command, args []string) error {
+	if len(args) == 0 {
+		return nil
+	}
 	text := fmt.Sprintf("unknown command %q", args[0])
+	for _, h := range commandHabits {
+		if h.parent == cmd.Name() && slices.Contains(strings.Fields(h.typed), args[0]) {
+			return usage("%s: %s", text, h.advice)
+		}
+	}
 	if near := similarCommands(cmd, args[0]); len(near) > 0 {
 		text += ": did you mean " + strings.Join(near, " or ") + "?"
 	}
@@ -145,11 +185,11 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 
 // similarCommands returns the commands that the user may have meant by an unknown one. The typed word
 // may be the start of a command's name, a misspelling of it, or another tool's name for the command.
-func similarCommands(root *cobra.Command, typed string) (names []string) {
-	if meant := otherSpellings[typed]; meant != "" {
+func similarCommands(parent *cobra.Command, typed string) (names []string) {
+	if meant := otherSpellings[typed]; meant != "" && !parent.HasParent() {
 		return []string{"millrace " + meant}
 	}
-	for _, cmd := range root.Commands() {
+	for _, cmd := range parent.Commands() {
 		isTypo := jobspec.DidYouMean(typed, []string{cmd.Name()}, "") != ""
 		isSimilar := isTypo || strings.HasPrefix(cmd.Name(), typed) || slices.Contains(cmd.SuggestFor, typed)
 		if isSimilar && cmd.IsAvailableCommand() {

@@ -25,7 +25,6 @@ func TestHabitsOfGNUParallelGetHints(t *testing.T) {
 	} {
 		w.want(w.runProgram("echo", strings.Fields(typed+" ::: a")...), 2, "", hint)
 	}
-	w.want(w.run("", "run", "--delay", "1ms", "--command", "echo", ":::", "a"), 0, "a\n", "--rate")
 	w.want(w.run("a\n", "run", "--command", "cat"), 2, "", "add - ")
 }
 
@@ -36,6 +35,18 @@ func TestHabitsForOtherMachinesGetHints(t *testing.T) {
 		"run --trc f": "--output-name", "run --env A": `A="$A"`, "up ssh n[1-2]": "{1..4}",
 		"up slurm --jobs 2": "--max N", "up slurm --walltime 1": "--time=", "up slurm --dry-run": "leave it out",
 		"up kubernetes -n x": "kubectl apply", "up pbs": "up script", "down": "Ctrl-C",
+	} {
+		w.want(w.run("", strings.Fields(typed)...), 2, "", hint)
+	}
+}
+
+func TestHabitsOfClusterManagersGetHints(t *testing.T) {
+	w := newWorld(t, nil)
+	for typed, hint := range map[string]string{
+		"cancel --all": "--live", "list -w": "millrace top", "whoami": "millrace login", "squeue": "millrace list",
+		"submit --array 1-9": ":::", "submit --mem 1G": "--max-memory", "submit --dependency a": "millrace wait",
+		"submit --keep-for 1h": "--keep?", "coordinator --keep 1h": "--keep-for?",
+		"admin token list": "admin ban", "admin token revoke a": "admin ban", "workers list": "alone", "admin tokens": "did you mean token?",
 	} {
 		w.want(w.run("", strings.Fields(typed)...), 2, "", hint)
 	}

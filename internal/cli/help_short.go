@@ -60,6 +60,7 @@ var commonFlags = map[string][]commonFlag{
 	"millrace submit": slices.Concat([]commonFlag{
 		{"wait", "wait for the job, and print its result"},
 		{"upload", "upload files that the workers can't see"},
+		{"keep", "keep the result this long (usual default: 1h)"},
 		serverInBrief,
 	}, jobFlagsInBrief),
 	"millrace get": {
@@ -102,6 +103,7 @@ var commonFlags = map[string][]commonFlag{
 		{"token", "join with this token or token file"},
 		{"data-root", "let jobs use the files below this folder"},
 		{"allow-command", "let jobs run this program; * allows all"},
+		{"python-env", "let jobs run Python in this venv"},
 		{"slots", "run this many batches at once"},
 		{"max-memory", "the memory limit for batches"},
 		{"temp-dir", "the folder for temporary files"},

@@ -29,7 +29,7 @@ var helpTopics = []helpTopic{
 		{"Follow a stream", []string{"since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
 	}},
 	{"tuning", "batch sizes, memory, cores and GPUs", tuningHelp, []flagGroup{
-		{"Tune batches", []string{"batch", "partitions", "speculate", "delay"}},
+		{"Tune batches", []string{"batch", "partitions", "speculate", "start-after"}},
 		{"Tune resources", []string{"slots", "max-memory", "cpus", "gpus", "gpu-devices", "exchange-port"}},
 	}},
 	{"hadoop", "the mappers and reducers of Hadoop Streaming", hadoopHelp, []flagGroup{

@@ -22,8 +22,8 @@ func (a *app) jobCommand(use, short, long, example string, action jobAction) *co
 }
 
 // apply applies an action to a job, which may be a local run or a cluster's job.
-func (p *places) apply(ctx context.Context, id string, action jobAction) error {
-	return p.withJob(ctx, id, func(conn *connection) error {
+func (p *places) apply(ctx context.Context, word string, action jobAction) error {
+	return p.withJob(ctx, word, func(conn *connection, id string) error {
 		if err := action(ctx, conn, id); err != nil {
 			return conn.callError(ctx, err)
 		}

@@ -109,7 +109,7 @@ var noteCases = []struct {
 	{note.PrintedNoTable, "--command cat --sql 'SELECT k FROM input' a.txt", nil},
 	{note.PackedInput, "--command 'wc -l' packed.lz4", nil},
 	{note.PlanDetail, "'SELECT random() FROM input' a.csv", nil},
-	{note.ClientNotice, "--command cat a.txt --delay 1ms", nil},
+	{note.ClientNotice, "--command cat a.txt --time-zone UTC", nil},
 	{note.NothingNew, "--command cat '*.new' --incremental -o new/", nil},
 	{note.Failed, "'SELECT nope FROM input' a.csv", nil},
 	{note.BatchFailed, "--command false a.txt --batch 1/1 --retries 0", nil},

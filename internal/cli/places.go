@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"regexp"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -21,11 +22,10 @@ type places struct {
 	client      *clientOptions
 	namedServer bool   // --server is on the command line, so local runs are ignored
 	store       string // from --store; if set, the cluster is ignored
+	wantsLive   bool   // the command is in changesLiveJob
 
 	records *record.Store // nil if there are none
 	conn    *connection   // nil until the cluster is needed
-
-	unknownID string // an argument that matches no record, such as a job's name or key
 }
 
 // inPlaces makes cmd a command that works on both local runs and a cluster's jobs, and returns cmd.
@@ -38,25 +38,24 @@ func (a *app) inPlaces(cmd *cobra.Command, do func(ctx context.Context, p *place
 			return err
 		}
 		defer p.close()
-		err = do(cmd.Context(), p, args)
-		if p.unknownID != "" && errors.Is(err, errNoAnswer) {
-			return failed(fmt.Errorf("%q is not the ID of a run on this machine (see millrace list), and %w", p.unknownID, err))
-		}
-		return err
+		return do(cmd.Context(), p, args)
 	}
 	return cmd
 }
 
-// onJob is inPlaces for a command whose first argument is a job's ID.
+// onJob is inPlaces for a command whose first argument is a job. The function gets the job's ID in its place.
 func (a *app) onJob(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
-		return p.withJob(ctx, args[0], func(conn *connection) error { return do(ctx, conn, args) })
+		return p.withJob(ctx, args[0], func(conn *connection, id string) error {
+			return do(ctx, conn, append([]string{id}, args[1:]...))
+		})
 	})
 }
 
 // openPlaces opens the places that cmd's flags select. A command that has no --store flag uses only the cluster.
 func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, error) {
 	p := &places{app: a, client: clientOptionsOf(cmd), namedServer: cmd.Flags().Changed("server")}
+	p.wantsLive = slices.Contains(changesLiveJob, cmd.Name())
 	if cmd.Flag("store") == nil {
 		return p, nil
 	}
@@ -110,12 +109,7 @@ func (p *places) find(ctx context.Context, id string) (found *record.Record, err
 		return nil, nil
 	case err == nil:
 		return found, nil
-	case p.namedServer:
-		return nil, nil
-	case p.store == "" && !localID.MatchString(id):
-		if p.records != nil {
-			p.unknownID = id
-		}
+	case p.namedServer, p.store == "" && !localID.MatchString(id):
 		return nil, nil
 	case errors.Is(err, record.ErrNotFound):
 		err = fmt.Errorf("there is no job %s: it was removed, has expired, or ran with another --store or on another machine; millrace list shows the jobs", id)
@@ -126,8 +120,13 @@ func (p *places) find(ctx context.Context, id string) (found *record.Record, err
 // isRun reports whether a result of find is a job of `millrace run`.
 func isRun(found *record.Record) bool { return found != nil && found.GetServer() == "" }
 
-// withJob calls a function with the connection that serves a job.
-func (p *places) withJob(ctx context.Context, id string, do func(*connection) error) error {
+// withJob calls a function with a job's ID, and with the connection that serves it. The word is the job's ID, name
+// or key.
+func (p *places) withJob(ctx context.Context, word string, do func(conn *connection, id string) error) error {
+	id, err := p.idOf(ctx, word)
+	if err != nil {
+		return err
+	}
 	found, err := p.find(ctx, id)
 	if err != nil {
 		return err
@@ -138,14 +137,14 @@ func (p *places) withJob(ctx context.Context, id string, do func(*connection) er
 			return err
 		}
 		conn.record = found
-		return do(conn)
+		return do(conn, id)
 	}
 	client, disconnect, err := found.Connect(ctx)
 	if err != nil {
 		return failed(err)
 	}
 	defer disconnect()
-	return do(&connection{Client: client, record: found, store: location.Redacted(p.store)})
+	return do(&connection{Client: client, record: found, store: location.Redacted(p.store)}, id)
 }
 
 // marked adds the information that only this machine has to a job: whether it is a local run, and its key. The

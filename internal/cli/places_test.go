@@ -83,6 +83,10 @@ func TestCommandsFindARun(t *testing.T) {
 			id := w.listed(strings.Fields(store)...)[0]
 			w.shows(run("get "+id), 0, "partial", "key       k", "millrace retry "+id+store)
 			w.shows(run("logs "+id), 0, "saw a")
+			if got := run("list --state failed"); !strings.Contains(got.stderr, "--state partial") {
+				t.Errorf("the partial job is not mentioned: %+v", got)
+			}
+			w.shows(run("logs k"), 0, "saw a")
 			w.shows(run("dead export "+id), 0, "b\n")
 			w.shows(run("get --explain "+id), 0, "s.sh")
 			w.shows(run("report -o - "+id), 0, "saw b")
@@ -91,13 +95,13 @@ func TestCommandsFindARun(t *testing.T) {
 			w.shows(w.run("", append(w.words("__complete retry"+store), "")...), 0, id)
 			w.want(run("retry --command cat"), 2, "", "start a new job")
 			w.want(run("retry --timeout -1s"), 2, "", "--timeout is -1s")
-			w.want(run("retry --no-wait --rate 1/s --speculate --partitions 2 --max-record 1MB --delay 1s --weight 2 -j 3"), 2, "", "leave out --no-wait")
+			w.want(run("retry --no-wait --rate 1/s --speculate --partitions 2 --max-record 1MB --start-after 1s --weight 2 -j 3"), 2, "", "leave out --no-wait")
 
 			w.write("s.sh", "echo $1")
 			w.want(run("retry --key k"), 2, "", "repeat the command")
 			w.want(run("run --retry-failed"), 2, "", "use millrace retry")
 			if store == "" {
-				w.want(run("retry k"), 1, "", `"k" is not the ID of a run`)
+				w.want(run("retry other"), 1, "", `no run on this machine has the ID, name or key "other"`)
 				replay := w.command("replay", id, "letter", "1")
 				replay.Dir = t.TempDir()
 				w.want(w.finish(replay), 0, "b\n")

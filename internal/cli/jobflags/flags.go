@@ -336,14 +336,6 @@ func parseDuration(s string) (protoreflect.Message, error) {
 // bareNumber matches a number without a unit.
 var bareNumber = regexp.MustCompile(`^\d*\.?\d+$`)
 
-func parseDelay(s string) (protoreflect.Message, error) {
-	d, err := parseDuration(s)
-	if err != nil {
-		err = fmt.Errorf("%w\n%s", err, delayHint)
-	}
-	return d, err
-}
-
 func parseUnsigned[T uint32 | uint64](s string) (T, error) {
 	n, err := strconv.ParseUint(s, 10, 64)
 	if err != nil || uint64(T(n)) != n {

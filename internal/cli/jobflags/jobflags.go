@@ -102,7 +102,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if f.anyGiven("each-line", "python", "function") && jobspec.LacksInput(spec) && stdinHasData() {
 		ensureSource(spec).Stdin = true
 	}
-	job.Warning = cmp.Or(job.Warning, f.delayWarning(spec), f.ownLimitWarning(spec))
+	job.Warning = cmp.Or(job.Warning, f.ownLimitWarning(spec))
 	if err := listToLines(spec); err != nil {
 		return nil, err
 	}
@@ -131,20 +131,6 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 		return nil, f.translate(job.Queries.placed(faults))
 	}
 	return job, nil
-}
-
-// delayHint is for users of GNU parallel, whose --delay is the pause between two runs.
-const delayHint = "--delay only postpones the job's start: to space out runs or calls, use --rate, such as --rate 30/m for one every 2s"
-
-// delayWarning returns delayHint if the user may have meant --rate.
-func (f *Flags) delayWarning(spec *pb.JobSpec) string {
-	if !f.anyGiven("delay") || f.anyGiven("rate") || spec.GetFollow() != nil {
-		return ""
-	}
-	if f.anyGiven("command", "python", "function") {
-		return delayHint
-	}
-	return ""
 }
 
 // stdinHasData reports whether standard input is a pipe or a file, and not a terminal.

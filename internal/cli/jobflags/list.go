@@ -175,11 +175,11 @@ func keepOrder(spec *pb.JobSpec, keep any) {
 func (f *Flags) batching() {
 	f.batch()
 	f.field("partitions", "batch.partitions", "spread joins, groups and sorts over this many partitions (default: by size)")
-	flag(f, "delay", "delay", "time", "wait until input is this old before processing it, counted from the job's start", parseDelay)
+	f.field("start-after", "delay", "wait this long before the job starts; in a stream, each record waits until it is this old")
 }
 
 func (f *Flags) limits() {
-	f.field("retries", "retries", "retry a failed call or batch this many times (default 3; a program's runs are repeated only with this flag)")
+	f.field("retries", "retries", "retry a failed call or batch this many times (default 3, but 0 for a program's failed run); work that a lost or drained worker leaves also runs again, unless you give 0")
 	f.field("timeout", "limits.batch_timeout", "stop a call, a run or a batch attempt that runs longer than this")
 	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or runs of a step, on all workers together, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
@@ -189,7 +189,7 @@ func (f *Flags) limits() {
 }
 
 func (f *Flags) maxBad() {
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0, but any number of failed runs)", parseValue[*pb.BadRecordLimit])
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records or failed runs instead of failing; without this flag, the first bad record fails the job, but a program's other runs go on after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
 }
 
 // AddSharing adds the flags for sharing a cluster with other jobs.

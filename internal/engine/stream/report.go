@@ -74,7 +74,7 @@ func (l *lease) show(n *pb.Note) {
 }
 
 // report sends the stream's state to the attempt. The argument oldest is the arrival time of the oldest waiting
-// record, or zero. The job's own --delay doesn't count as lag.
+// record, or zero. The job's own --start-after doesn't count as lag.
 func (l *lease) report(oldest, now time.Time) {
 	if l.a.Stream == nil {
 		return

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _COMMA_LISTS = ("partition_by", "gpu_devices")
 _STEP_LIMITS = ("concurrency", "rate", "retries", "timeout")
 _BATCH_FORMS = {"batches": "1/{}", "batch_records": "{}", "batch_bytes": "{}B", "batch_files": "{}files"}
-_TIMES = ("timeout", "deadline", "delay", "keep", "finish_by")
+_TIMES = ("timeout", "deadline", "start_after", "keep", "finish_by")
 
 
 class Options(TypedDict, total=False):

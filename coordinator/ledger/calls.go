@@ -45,6 +45,16 @@ func (k *work) haste() cut.Haste {
 	return cut.Soon
 }
 
+// sparesRuns returns the value of cut.CallPace.SparesRuns. It is false if the stage also has a query or a function,
+// whose start each batch would repeat.
+func (k *work) sparesRuns() bool {
+	steps := k.plan.GetSteps()
+	isRun := func(s *workpb.Step) bool { return s.GetCommand().GetEach() }
+	isCostly := func(s *workpb.Step) bool { return s.GetSql() != nil || s.GetPython() != nil || s.GetFunction() != nil }
+	writesFiles := k.plan.GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES
+	return slices.ContainsFunc(steps, isRun) && !slices.ContainsFunc(steps, isCostly) && !writesFiles
+}
+
 // mayStop reports whether the stage's batches may end early.
 func (k *work) mayStop() bool {
 	return k.calls().GetMayStop() && k.hasRecords() && !plan.Whole(k.plan)

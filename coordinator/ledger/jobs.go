@@ -224,7 +224,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	}
 	k.steps, k.limits = jobspec.UsersSteps(k.plan.GetSteps()), l.limitsOf(k)
 	k.startMeter()
-	k.callPace.Calls, k.callPace.Haste = k.calls(), k.haste()
+	k.callPace.Calls, k.callPace.Haste, k.callPace.SparesRuns = k.calls(), k.haste(), k.sparesRuns()
 	l.packInputs(k)
 	k.group = l.acquireGroup(k)
 	j.works = append(j.works, k)

@@ -23,6 +23,9 @@ type CallPace struct {
 	// Calls describes the stage.
 	Calls *workpb.Calls
 	Haste Haste
+	// SparesRuns means that each call runs a program, and that more batches don't make more output files. A slow
+	// run then gets a batch of its own, because an interruption loses all finished runs of a batch.
+	SparesRuns bool
 
 	window             float64 // the maximum size of the next batch, in positions; at least one call
 	positions, seconds float64 // sums over recent batches, without seeking and loading
@@ -75,6 +78,10 @@ const (
 	shortestBatch = 0.005
 	// shortestCallFor is the minimum of CallFor. It keeps a brief stall of the worker from ending a batch.
 	shortestCallFor = 100 * time.Millisecond
+	// A run gets a batch of its own if it takes at least shortestOwnRun seconds, which is much more than a lease
+	// costs. To protect the coordinator, the stage must also finish at most maxOwnRunRate runs per second, and have
+	// at most maxOwnRuns runs left.
+	shortestOwnRun, maxOwnRunRate, maxOwnRuns = 0.02, 500, 100_000
 )
 
 // Learn takes a measurement.
@@ -161,7 +168,8 @@ func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
 // End returns the end of a batch at the start of the free range [from, end).
 func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	want, f := p.wanted(s, a, y.bounds(s).most), y.at(from)
-	if p.Haste == EachCall && !y.whole[f] {
+	readsFromStart := y.whole[f] && y.starts[f+1]-y.starts[f] > 1
+	if p.Haste == EachCall && !y.whole[f] || p.runDeservesBatch(a) && !readsFromStart {
 		want = plan.Position(p.call())
 	}
 	last := min(y.starts[f+1], end)
@@ -174,6 +182,14 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 		return from + want
 	}
 	return y.cutNear(f, from, last, from+want)
+}
+
+// runDeservesBatch reports whether the next run of a program should be a batch of its own. See SparesRuns.
+func (p *CallPace) runDeservesBatch(a Ask) bool {
+	if !p.SparesRuns || p.speed() == 0 || float64(a.Left) > maxOwnRuns*p.call() {
+		return false
+	}
+	return p.call()/p.speed() >= max(shortestOwnRun, seekShare*p.seeking, float64(a.Slots)/maxOwnRunRate)
 }
 
 // takesWhole reports whether the rest of a compressed file should be one batch. If the file were split, each part

@@ -25,6 +25,18 @@ func TestASweepGivesOneTable(t *testing.T) {
 	w.wantContent("named/rows.csv", "k,v\n1.50,a\n")
 }
 
+func TestARecordOfTheInputIsNoHeader(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.csv": "name,city\nann,rome\nbob,oslo\n", "b.csv": "name,city\nann,rome\ncy,bern\n"})
+	const rows = "ann,rome\nbob,oslo\nann,rome\ncy,bern\n"
+	for command, want := range map[string]string{
+		"tail -n +2": rows, "grep -v name {}": rows, "cat": "name,city\n" + rows, "cat {}": "name,city\n" + rows,
+		"sed s/name/who/": "who,city\n" + rows,
+	} {
+		w.want(w.runProgram(command, "a.csv", "b.csv", "--overwrite", "-o", "out.csv"), 0, "")
+		w.wantContent("out.csv", want)
+	}
+}
+
 func TestASweepGrows(t *testing.T) {
 	w := newWorld(t, simulations)
 	const first, second = "1,id,score\n1,007,1.50\n", "2,007,2.50\n"

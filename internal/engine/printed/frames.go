@@ -9,6 +9,8 @@ import (
 	"errors"
 	"io"
 	"strconv"
+
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // A frame consists of a length in digits, one of the following kind bytes, and that many bytes of content. Framing
@@ -16,6 +18,7 @@ import (
 const (
 	runFrame  = 'R' // begins a run; holds the quoted names and values of its tags
 	textFrame = 'T'
+	dataFrame = 'D' // says that the run's first line is no header; it is empty, and precedes the end of that line
 )
 
 // maxFrameBytes limits a frame, and with it the tags of one run.
@@ -27,22 +30,43 @@ var errFrame = errors.New("the stored output of a program is damaged")
 type Tag struct{ Name, Value string }
 
 // Framed returns a writer for the output of one run, as Unite reads it. A run without output writes nothing.
-func Framed(to io.Writer, tags []Tag) io.Writer {
+// If the first line looks like a header, the writer asks isData whether its fields come from a record of the
+// program's input. isData may be nil.
+func Framed(to io.Writer, tags []Tag, isData func(fields []string) bool) io.Writer {
 	var head []byte
 	for _, t := range tags {
 		head = strconv.AppendQuote(strconv.AppendQuote(head, t.Name), t.Value)
 	}
-	return &framer{to: to, pending: appendFrame(nil, runFrame, head)}
+	return &framer{to: to, pending: appendFrame(nil, runFrame, head), isData: isData}
 }
 
 type framer struct {
 	to      io.Writer
 	pending []byte
+
+	isData func(fields []string) bool // nil after the first line
+	first  []byte                     // the start of the first line
+}
+
+// checkFirstLine collects the first line, and adds a dataFrame if that line comes from the program's input.
+func (f *framer) checkFirstLine(p []byte) {
+	line, _, isComplete := bytes.Cut(p, []byte("\n"))
+	if f.first = append(f.first, line...); !isComplete && len(f.first) < sampleBytes {
+		return
+	}
+	d := reader.Dialect{Format: reader.CSV, Quote: '"', Delimiter: delimiterOf(f.first), MaxRecord: sampleBytes}
+	if fields, err := d.Fields(reader.TrimLineEnd(append(f.first, '\n'))); err == nil && areNames(fields) && f.isData(fields) {
+		f.pending = appendFrame(f.pending, dataFrame, nil)
+	}
+	f.isData, f.first = nil, nil
 }
 
 func (f *framer) Write(p []byte) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
+	}
+	if f.isData != nil {
+		f.checkFirstLine(p)
 	}
 	frames := appendFrame(f.pending, textFrame, p)
 	f.pending = frames[:0]
@@ -82,6 +106,8 @@ type frames struct {
 	from *bufio.Reader
 	kind byte
 	left int // unread bytes of the current frame
+
+	beginsWithData bool // the current run has had a dataFrame
 }
 
 // nextRun skips the rest of the current run, and returns the tags of the next one, or io.EOF.
@@ -95,7 +121,7 @@ func (f *frames) nextRun() (tags []Tag, err error) {
 	if _, err := io.ReadFull(f.from, head); err != nil {
 		return nil, errors.Join(errFrame, err)
 	}
-	f.kind, f.left = textFrame, 0
+	f.kind, f.left, f.beginsWithData = textFrame, 0, false
 	for rest := string(head); rest != ""; {
 		var t Tag
 		for _, text := range []*string{&t.Name, &t.Value} {
@@ -137,6 +163,8 @@ func (f *frames) nextFrame() error {
 		case c == runFrame, c == textFrame:
 			f.kind, f.left = c, size
 			return context.Cause(f.ctx)
+		case c == dataFrame && size == 0:
+			f.beginsWithData = true
 		case c-'0' > 9:
 			return errFrame
 		default:

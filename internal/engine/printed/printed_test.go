@@ -37,7 +37,7 @@ func united(t *testing.T, step *workpb.Printed, tag, outputs string, runsInPart 
 		var framed bytes.Buffer
 		for _, text := range runs {
 			number++
-			to := Framed(&framed, []Tag{{tag, strconv.Itoa(number)}}[:min(len(tag), 1)])
+			to := Framed(&framed, []Tag{{tag, strconv.Itoa(number)}}[:min(len(tag), 1)], nil)
 			for piece := range slices.Chunk([]byte(text), 3+len(text)/100) {
 				to.Write(piece)
 			}

@@ -81,7 +81,11 @@ func (t *table) nextRun(f *frames, text *bufio.Reader) (run, error) {
 		return run{}, err
 	}
 	s := reader.Sample{Text: bytes.TrimPrefix(sample, []byte(reader.BOM)), Whole: err == io.EOF}
-	return run{layout: layoutOf(t.step, s), tags: tags, text: text, isBlank: s.Whole && len(bytes.TrimSpace(s.Text)) == 0}, nil
+	l := layoutOf(t.step, s)
+	if f.beginsWithData {
+		l.first, l.header, l.proven = "", "", false
+	}
+	return run{layout: l, tags: tags, text: text, isBlank: s.Whole && len(bytes.TrimSpace(s.Text)) == 0}, nil
 }
 
 // holdPipe replaces a single part with a copy, because the output of the previous step can be read only once.

@@ -157,7 +157,10 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 func (r *runs) pass(ctx context.Context) error {
 	switch {
 	case r.made == nil:
-		return r.output.pass()
+		if r.in.Files {
+			return r.output.pass(recordFinder(ctx, r.in))
+		}
+		return r.output.pass(nil)
 	case r.gathered != nil:
 		return r.gather()
 	}

@@ -56,8 +56,9 @@ func (o *runOutput) Write(p []byte) (int, error) {
 // reset drops the output of the previous run.
 func (o *runOutput) reset() { o.start, o.fileBytes = o.start[:0], 0 }
 
-// pass passes the current run's output on. Only the first run of a batch keeps its CSV header.
-func (o *runOutput) pass() error {
+// pass passes the current run's output on. Only the first run of a batch keeps its CSV header. The argument
+// isData is as in printed.Framed.
+func (o *runOutput) pass(isData func([]string) bool) error {
 	start, step := o.start, o.program.step
 	if len(start) == 0 {
 		return nil
@@ -76,7 +77,7 @@ func (o *runOutput) pass() error {
 	if !step.GetFramed() {
 		o.text.Next()
 	}
-	_, err := io.Copy(o.program.textOf(o.tags, &o.text), all)
+	_, err := io.Copy(o.program.textOf(o.tags, isData, &o.text), all)
 	return err
 }
 

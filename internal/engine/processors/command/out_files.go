@@ -35,7 +35,7 @@ func (f *filler) passFile(ctx context.Context, folder, name string, in processor
 		if source.IsBinary(to.start) {
 			return processor.Fatal("%s made %s, which is not text: with {out}.bin, the next step gets each file as one record", f.name, name)
 		}
-		return to.pass()
+		return to.pass(nil)
 	}
 	for batch, err := range source.MadeRecords(ctx, src, filepath.Join(folder, name), shown, use != workpb.OutUse_OUT_USE_PATHS) {
 		if err == nil {

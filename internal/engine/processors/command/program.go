@@ -102,7 +102,7 @@ func (p *program) runBatch(ctx context.Context, a *processor.Attempt, in process
 	}
 	stop := context.AfterFunc(ctx, proc.kill)
 	defer stop()
-	return p.run(ctx, proc, input, textOutput{out, p.textOf(fileTags(in), out)})
+	return p.run(ctx, proc, input, textOutput{out, p.textOf(fileTags(in), recordFinder(ctx, in), out)})
 }
 
 // permit waits until the job's rate allows one more run.

@@ -9,13 +9,13 @@ import (
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
-// textOf returns the writer for the text of one run.
-func (p *program) textOf(tags []printed.Tag, to io.Writer) io.Writer {
+// textOf returns the writer for the text of one run. The argument isData is as in printed.Framed.
+func (p *program) textOf(tags []printed.Tag, isData func([]string) bool, to io.Writer) io.Writer {
 	switch isTagged := p.step.GetOptions().GetTag(); {
 	case p.step.GetFramed() && isTagged:
-		return printed.Framed(to, tags)
+		return printed.Framed(to, tags, isData)
 	case p.step.GetFramed():
-		return printed.Framed(to, nil)
+		return printed.Framed(to, nil, isData)
 	case isTagged:
 		return printed.Tagged(to, tags)
 	}

@@ -1,0 +1,82 @@
+package command
+
+import (
+	"context"
+	"io"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// A filter such as grep or tail drops the header of a CSV file, and its first line of output may still look like a
+// header. This file recognizes such a line by finding its values in the program's input.
+
+// searchedBytes limits how much of the input is searched.
+const searchedBytes = 1 << 20
+
+// recordFinder returns a function that reports whether some fields are all values of one record in a run's CSV
+// file. The function returns false for the file's column names, and if it can't read the file.
+func recordFinder(ctx context.Context, in processor.Input) func(fields []string) bool {
+	if len(in.Parts) == 0 || in.Parts[0].File == nil { // the output of an earlier step can be read only once
+		return nil
+	}
+	return func(fields []string) bool {
+		hasAll := func(values []string) bool {
+			return !slices.ContainsFunc(fields, func(f string) bool { return !slices.Contains(values, f) })
+		}
+		if hasAll(format.NamesOf(in.Columns)) { // the usual case needs no reading
+			return false
+		}
+		d, names, text := csvStart(ctx, in)
+		if d == nil || hasAll(names) {
+			return false
+		}
+		for size := d.End(text, false); size > 0; size = d.End(text, false) {
+			if values, err := d.Fields(text[:size]); err == nil && hasAll(values) {
+				return true
+			}
+			text = text[size:]
+		}
+		return false
+	}
+}
+
+// csvStart returns the dialect, the column names and the first records of an input's first file. The dialect is nil
+// unless the file is CSV.
+func csvStart(ctx context.Context, in processor.Input) (d *reader.Dialect, names []string, records []byte) {
+	part := in.Parts[0]
+	isLocal := part.Download == nil && part.Borrow == nil
+	switch ext := location.Ext(part.Name); {
+	case in.Format == pb.Format_FORMAT_CSV && part.Open != nil:
+		d, _ = format.DialectOf(in) // the step itself reports a wrong dialect
+		return d, format.NamesOf(in.Columns), startOf(part.Open(ctx))
+	case in.Files && isLocal && (ext == ".csv" || ext == ".tsv"):
+		sample := reader.Sample{Text: startOf(part.File())}
+		if sample.Whole = len(sample.Text) < searchedBytes; len(sample.Text) == 0 {
+			break
+		}
+		table := reader.DetectCSV([]reader.Sample{sample}, reader.Given{Dialect: reader.Dialect{MaxRecord: searchedBytes}})
+		names, _ = table.Names(sample)
+		size, _ := table.Head(sample.Text, true)
+		return &table.Dialect, names, sample.Text[max(size, 0):]
+	}
+	return nil, nil, nil
+}
+
+// startOf reads up to searchedBytes of a file that was just opened, and closes it. It adds a line end, which the last
+// record may lack. After an error, it returns nil.
+func startOf(file io.ReadCloser, err error) []byte {
+	if err != nil {
+		return nil
+	}
+	defer file.Close()
+	text, err := io.ReadAll(io.LimitReader(file, searchedBytes))
+	if err != nil || len(text) == 0 {
+		return nil
+	}
+	return append(text, '\n')
+}

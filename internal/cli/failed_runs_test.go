@@ -139,12 +139,9 @@ func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
 			w := newWorld(t, threeItems)
 			w.want(w.run("", "run", "--command", command, "a", "b", "-o", "out/", "--output-name", "{name}"), 1, "")
 			w.write("b", "still wrong\n")
-			if got := w.run("", "retry"); !strings.HasSuffix(got.stderr, "-1 --if-changed keep\n") {
-				t.Errorf("the last advice is not the retry that works:\n%s", got.stderr)
-			}
-			w.want(w.run("", "retry", "--if-changed", "keep"), 1, "", "1 set aside again")
+			w.want(w.run("", "retry"), 1, "", "1 set aside again")
 			w.write("b", "ba\n")
-			w.want(w.run("", "retry", "--if-changed", "keep"), 0, "")
+			w.want(w.run("", "retry"), 0, "")
 			w.wantText("out/b", "ba\n")
 		})
 	}
@@ -179,7 +176,9 @@ func TestFailedRunGetsItsCorrectedLine(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.want(w.line("run --command 'sh p.sh' --each-line lines.txt -o out/"), 1, "")
 	w.write("lines.txt", "a\nxx\nc\n")
-	w.want(w.line("retry"), 1, "", "--if-changed keep")
+	if got := w.line("retry"); !strings.HasSuffix(got.stderr, "-1 --if-changed keep\n") {
+		t.Errorf("the last advice is not the retry that works:\n%s", got.stderr)
+	}
 	w.want(w.line("retry --if-changed keep"), 0, "")
 	w.wantItemsRun("abcxx")
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"runtime"
 	"slices"
 	"strings"
 
@@ -57,7 +58,7 @@ var flagHabits = []habit{
 	{"o output", "json", ""},
 	{"server", "join", ""},
 	{"csv json markdown", "output-format", ""}, // DuckDB writes these with one dash
-	{"0 null", "command", "name the files with a pattern such as '**/*.txt', or pipe into: xargs -0 millrace run --command PROGRAM :::"},
+	{"0 null", "command", "name the files with a pattern such as '**/*.txt', or pipe into: xargs -0 millrace run --command PROGRAM -- :::"},
 	{"bar eta progress", "command", "leave it out; a terminal shows progress unless you add --quiet"},
 	{"joblog", ifChangedFlag, "leave it out; millrace list shows every run, and millrace dead list ID its failures"},
 	{"resume resume-failed retry-failed continue", ifChangedFlag, "use millrace retry, or --key NAME from the first run on; both run only the failed and unfinished work; for input that grows, use --incremental"},
@@ -69,15 +70,15 @@ var flagHabits = []habit{
 	{"checkpoint checkpoint-location", "incremental", "leave it out; --incremental and --follow keep a bookmark in the store"},
 	{"key", ifChangedFlag, "repeat the command that has this key, or give the job's ID from millrace list"},
 	{"halt", "command", "--max-bad 0 stops at the first failure, and --max-bad N allows N"},
-	{"colsep", "command", "use --each-line --format csv --csv-delimiter , --csv-header=false, with {1} and {2} for the columns"},
-	{"n max-args X m xargs", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch N for several"},
+	{"pipe pipepart pipe-part", "command", "leave it out; a program without {} gets its input on standard input: name a file or -, and cut it with --batch 10MB"},
+	{"n max-args X m xargs", "command", "use --each-line for one value per run, or for several, pipe the values into: millrace run - --batch 100 --command \"xargs -d '\\n' PROGRAM\""},
 	{"max-rows rows max-rows-per-file rows-per-file max-records-per-file chunk-size split lines", "batch", "use --batch N with -o FOLDER/, which writes one file for each N records of the input"},
 	{"batches", "batch", "did you mean --batch 1/N, which makes N batches?"},
 	{"batch-records", "batch", "did you mean --batch N?"},
 	{"batch-bytes block", "batch", "did you mean --batch with a unit, such as --batch 64MB?"},
 	{"batch-files", "batch", "did you mean --batch with a number of files, such as --batch 10files?"},
 	{"size", "batch-size", ""},
-	{"python-format batch-format", "python-batches", "did you mean --python-batches=pandas, =polars or =numpy?"},
+	{"python-format", "python-batches", "did you mean --python-batches=pandas, =polars or =numpy?"},
 	{"csv-timestamp-format", "csv-date-format", ""},
 	{"slots", "upload", "a cluster's workers have their own slots; -j N limits the job"},
 	{"ssh exchange-port gpu-devices store", "upload", "a cluster has its own workers and store, which millrace up configures; this flag is for millrace run"},
@@ -101,6 +102,9 @@ func withFlagNote(err error) error {
 func suggestFlag(cmd *cobra.Command, err error) string {
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && invalid.GetFlag().Shorthand+invalid.GetValue() == "json" {
 		return "; with -json, did you mean --output-format?"
+	}
+	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && invalid.GetFlag().Shorthand == "j" && strings.HasSuffix(invalid.GetValue(), "%") {
+		return fmt.Sprintf("; -j takes no percentage: 100%% is the default, and 200%% of this machine's cores is -j %d", 2*runtime.NumCPU())
 	}
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {

@@ -20,8 +20,9 @@ func TestShellOperatorsNeedAShellOrQuotes(t *testing.T) {
 func TestHabitsOfGNUParallelGetHints(t *testing.T) {
 	w := newWorld(t, nil)
 	for typed, hint := range map[string]string{
-		"-0": "xargs -0", "-P4": "--concurrency", "--halt now": "--max-bad 0",
-		"--batch-size 8": "--batch N", "--timeout 3": "3s", "--delay 0.3": "--rate",
+		"-0": "xargs -0", "-P4": "--concurrency", "--halt now": "--max-bad 0", "--pipe": "--batch", "-j 200%": "cores is -j", "-X": "xargs -d",
+		"--batch-format frame": "pandas",
+		"--batch-size 8":       "--batch N", "--timeout 3": "3s", "--delay 0.3": "--rate",
 	} {
 		w.want(w.runProgram("echo", strings.Fields(typed+" ::: a")...), 2, "", hint)
 	}

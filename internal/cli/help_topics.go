@@ -18,7 +18,7 @@ var helpTopics = []helpTopic{
 			"csv-null", "csv-null-padding", "csv-decimal", "csv-thousands", "csv-date-format", "csv-strict"}},
 	}},
 	{"steps", "placeholders, chains, and more about programs and functions", stepsHelp, []flagGroup{
-		{"Run a program", []string{"tag", "unordered", "keep-order", "command-format", "command-output", "columns", "warm", "upload-file"}},
+		{"Run a program", []string{"tag", "unordered", "keep-order", "colsep", "batch-format", "command-format", "command-output", "columns", "warm", "upload-file"}},
 		{"Call a function", []string{"python-arg", "threads", "python-interpreter", "function"}},
 	}},
 	{"scripts", "repeated runs, and files with statistics and bad records", scriptsHelp, []flagGroup{
@@ -81,6 +81,10 @@ and the result arrives here.
 
   # Run a program for each combination, and label its output
   millrace run --tag --command './simulate {1} {2}' ::: 1 2 3 ::: small large
+
+  # Query the outputs: --tag names the lists' columns "1" and "2", in quotes
+  millrace run --tag --command './simulate {1} {2}' ::: 1 2 3 ::: small large \
+    --sql 'SELECT "2" AS size, avg(score) FROM input GROUP BY size'
 
   # Count the lines that a program selects
   millrace run --command 'grep GET' --ok-exit 0,1 \

@@ -85,7 +85,7 @@ func TestNamesAreRefusedBeforeAnyRun(t *testing.T) {
 	w.want(w.runNamed(log, "new", "{}", ":::", "a", "a/b"), 1, "", "inside of the other")
 	w.want(w.runProgram("mv {} out/{nmae}", "in"), 2, "", "{{nmae}}")
 	w.want(w.runProgram("touch out/{id}", "sheet.csv"), 2, "", "--each-line")
-	w.want(w.run("a\tb\n", "run", "--each-line", "--command", "touch out/{1} out/{2}"), 1, "", "{2}", "--format csv")
+	w.want(w.run("a b\n", "run", "--each-line", "--command", "touch out/{1} out/{2}"), 1, "", "{2}", "--format csv")
 	w.want(w.runProgram("cp {} {out}", "in", "-o", "new/"), 1, "", "--output-name")
 	w.want(w.runProgram("cat", "in", "-o", "out", "--skip-existing"), 2, "", "--output-name")
 	w.want(w.runNamed(log, "out", "{#}", "in", "--skip-existing"), 2, "", "number changes")

@@ -2,6 +2,8 @@ package cli
 
 import (
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 )
@@ -54,9 +56,37 @@ func TestListsGiveEachCombination(t *testing.T) {
 	w.want(w.runProgram("echo {#} {2} {1}", "-j", "4", ":::", "-1", "007", ":::", "a", "b"), 0, "1 a -1\n2 b -1\n3 a 007\n4 b 007\n")
 	w.want(w.runProgram(`printf '[%s]\n'`, ":::", "", " a ", "b,\"\r\nc", "-rf"), 0, "[]\n[ a ]\n[b,\"\r\nc]\n[-rf]\n")
 	w.want(w.runProgram("echo", ":::"), 0, "")
-	w.want(w.runProgram("echo", ":::", "a", "-j4"), 2, "", "before the first :::")
 	w.want(w.runProgram("echo", "--", ":::", "-j"), 0, "-j\n")
 	w.want(w.runProgram("{1}", ":::", "ls"), 2, "", "first word")
+}
+
+func TestFlagsMayFollowLists(t *testing.T) {
+	w := newWorld(t, map[string]string{"-f": ""})
+	w.want(w.runProgram("echo", strings.Fields("::: -1 ::: a b -j4 --tag -o out.txt")...), 0, "")
+	w.wantContent("out.txt", "-1 a\t-1 a\n-1 b\t-1 b\n")
+	for _, values := range []string{"-q -v", "a -q", "-j1 -j2", "-x -j 2", "a -o", "a -o -q", "a -j 2 b", "a -j 2 ::: b", "a -f csv"} {
+		w.want(w.runProgram("echo", strings.Fields("::: "+values)...), 2, "", "before the first :::")
+	}
+}
+
+func TestEachLineRunsADoubtfulHeader(t *testing.T) {
+	const pairs, urls = "a.bam\tb.bam\nc.bam\td.bam\n", "url\nhttp://a\nhttp://b\n"
+	w := newWorld(t, map[string]string{"p.tsv": pairs, "ids.csv": "alpha\nbeta\ngamma\n", "urls.csv": urls})
+	w.want(w.runProgram("echo {}", "--each-line", "p.tsv"), 0, "a.bam b.bam\nc.bam d.bam\n")
+	w.want(w.runProgram("echo {}", "--each-line", "ids.csv"), 0, "alpha\nbeta\ngamma\n")
+	w.want(w.runProgram("echo {alpha}", "--each-line", "ids.csv"), 0, "beta\ngamma\n")
+	w.want(w.runProgram("echo {}", "--each-line", "--csv-header", "ids.csv"), 0, "beta\ngamma\n")
+	w.want(w.runProgram("echo {}", "--each-line", "urls.csv"), 0, "http://a\nhttp://b\n")
+	w.want(w.run(pairs, "run", "--command", "echo {2} {1}"), 0, "b.bam a.bam\nd.bam c.bam\n")
+	w.want(w.run("a:b\n", "run", "--colsep", ":", "--command", "echo {2}"), 0, "b\n")
+	redirected := w.command("run", "--each-line", "--command", "echo {}")
+	file, err := os.Open(filepath.Join(w.dir, "urls.csv"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	redirected.Stdin = file
+	w.want(w.finish(redirected), 0, urls)
 }
 
 func TestFailedRunsAreSetAsideAndListed(t *testing.T) {

@@ -91,6 +91,19 @@ func (w *world) stop(cmd *exec.Cmd, by os.Signal) {
 	w.write("again", "")
 }
 
+// The interrupted program may have changed the file itself.
+func TestRetryRefusesAFileThatChangedInAnInterruptedRun(t *testing.T) {
+	for _, by := range []os.Signal{syscall.SIGINT, syscall.SIGKILL} {
+		t.Run(by.String(), func(t *testing.T) {
+			w := newWorld(t, twoFiles)
+			cmd, _, _ := w.started("run", "-j1", "--shell", "--command", "grep -q a {} || { echo more >>{}; test -e again || { "+hangs+"; }; }", "?.txt")
+			w.stop(cmd, by)
+			w.want(w.run("", "retry"), 1, "", "interrupted runs start again", "has changed")
+			w.wantText("2.txt", "b\nmore\n")
+		})
+	}
+}
+
 func TestRetryAnInterruptedRunIntoAFolder(t *testing.T) {
 	for _, by := range []os.Signal{syscall.SIGINT, syscall.SIGKILL} {
 		t.Run(by.String(), func(t *testing.T) {

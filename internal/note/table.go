@@ -41,7 +41,7 @@ var (
 	GuessedNoHeader = row("guessed_no_header", Warning,
 		"guessed that $file has no header ($1 reads its first line as one)", set("source.csv.header", "true"))
 	GuessedOutputHeader = row("guessed_output_header", Warning,
-		"guessed that the program prints CSV with the header $header ($1 reads it as text)", setBy("stages[].command_options.output_format", "lines", "command-output", "lines"))
+		"guessed that the program prints CSV with the header $header, so that line is dropped from each run's rows ($1 keeps all lines, as text)", setBy("stages[].command_options.output_format", "lines", "command-output", "lines"))
 	GuessedOutputType = row("guessed_output_type", Warning,
 		"guessed $type for the program's column $column, which has $has (--columns declares the types)")
 	MixedOutputs = row("mixed_outputs", Notice,
@@ -54,6 +54,8 @@ var (
 		"the LIMIT can't stop the program, because all of its output decides the columns: give the program --columns, or --command-output lines")
 	PackedInput = row("packed_input", Notice,
 		"$file is $kind, and the program gets it still packed: if it needs the content, unpack the file in the command")
+	UnpackedInput = row("unpacked_input", Notice,
+		"$program gets the decompressed content of $file on standard input: to give it the file itself, add {} to the command")
 	GuessedType = row("guessed_type", Warning,
 		"guessed $type for the column $column, which has $has ($1 changes that)", set("source.types", "$column $other"))
 	GuessedText = row("guessed_text", Warning,
@@ -162,6 +164,8 @@ var FinishedCommit = row("finished_commit", Notice, "first finished the commit o
 var (
 	SkippedPreamble = row("skipped_preamble", Warning,
 		"skipped a preamble of $lines in each file, from $first in $file ($1 reads it)", set("source.csv.skip", "0"))
+	SkippedHeader = row("skipped_header", Warning,
+		"the first line of $file is taken for a header, so it gets no run ($1 runs it)", set("source.csv.header", "false"))
 	SkippedComments = row("skipped_comments", Warning,
 		"skipped lines that begin with $mark as comments ($1 reads them)", set("source.csv.comment", ""))
 	SkippedFolderNames = row("skipped_folder_names", Warning,
@@ -351,6 +355,7 @@ var (
 	ChangedOnWrite   = row("changed_on_write", Notice, "the column \"$column\" $change")
 	ChangedResult    = row("changed_result", Warning, "the column \"$column\" of a Python function's results $change")
 	UndeclaredKey    = row("undeclared_key", Warning, "$function returns \"$key\", which is dropped because the declared columns lack it")
+	ReturnsBool      = row("returns_bool", Warning, "$function returns True or False, and that value replaces the record: to filter, return the record to keep it, and None to drop it")
 	ListOfRecords    = row("list_of_records", Warning, "$function returns a list of dicts, and each is taken for one record: to return several tables, yield them")
 	Misnamed         = row("misnamed", Notice, "the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
 	MoreColumns      = row("more_columns", Notice, "the types or values of more columns change than these notes name")

@@ -89,7 +89,8 @@ func (r *run) copyPipes(ctx context.Context, folder string) error {
 
 // drainPipes copies pipes to files in folder. It reads all pipes concurrently, because one program may
 // write to several. If standard input is redirected from a file, drainPipes creates a symbolic link to
-// that file instead of a copy.
+// that file instead of a copy. A program that runs for each line still gets a copy, because the file's
+// extension must not make its runs differ from those for a pipe.
 func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]string) error {
 	var copied atomic.Int64
 	names := slices.Sorted(maps.Keys(pipes))
@@ -100,7 +101,7 @@ func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]st
 	for name, from := range pipes {
 		to := source.CopyPath(folder, name)
 		r.copies[to] = name
-		if file, ok := redirectedFile(r.Stdin); ok && from == stdinArg {
+		if file, ok := redirectedFile(r.Stdin); ok && from == stdinArg && !source.RunsEachLine(r.spec) {
 			r.copies[file] = name
 			done <- errors.Join(os.MkdirAll(filepath.Dir(to), 0o700), os.Symlink(file, to))
 			continue

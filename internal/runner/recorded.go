@@ -185,7 +185,7 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 // begin records that the job runs, and tells the cluster where to keep it.
 func (c *recording) begin(ctx context.Context, config *embedded.Config) (err error) {
 	h := c.header
-	config.JobID, config.ReadsEdited = h.Job.GetId(), c.retry != nil && c.local.IfChanged == Keep
+	config.JobID, config.ReadsEdited = h.Job.GetId(), c.readsEdited()
 	if c.store == nil {
 		return nil
 	}

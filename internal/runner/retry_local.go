@@ -17,6 +17,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
@@ -300,6 +301,9 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 		c.latest.Store(retry.GetJob())
 	}
 	c.announce(retry)
+	if hasRuns := jobspec.HasRuns(c.spec, jobspec.RunsPerFile) || jobspec.HasRuns(c.spec, jobspec.RunsPerRecord); hasRuns && wasInterrupted(job) {
+		c.hintf("interrupted runs start again; very short runs, and runs for -o FOLDER/, share batches, so the last finished ones may run again too")
+	}
 	defer c.cancelOnInterrupt(ctx, calls)()
 	err = c.follow(ctx, calls)
 	if c.summarizeRetry(retry); retry.GetFolder() != "" {
@@ -308,6 +312,35 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 		}
 	}
 	return err
+}
+
+// wasInterrupted reports whether a job was cancelled, or its process was killed.
+func wasInterrupted(job *pb.Job) bool {
+	return !api.Ended(job.GetState()) || job.GetState() == pb.JobState_JOB_STATE_CANCELLED || note.StartedOnce.Caused(job.GetFailure())
+}
+
+// readsEdited reports whether a continued job reads its unfinished files as they are now. Without --if-changed keep,
+// it does so if each file is one item, because such a file has no output yet. An interrupted job is an exception,
+// because a program may have changed the file itself. So is an incremental job, whose bookmark has the old version.
+func (c *recording) readsEdited() bool {
+	if c.retry == nil {
+		return false
+	}
+	return c.local.IfChanged == Keep || takesWholeFiles(c.spec) && !c.spec.GetIncremental() && !wasInterrupted(c.header.Job)
+}
+
+// takesWholeFiles reports whether each file of a job's input is one run of a program, or one record.
+func takesWholeFiles(spec *pb.JobSpec) bool {
+	src := spec.GetSource()
+	isText := func(pattern string) bool { return !formats.IsMedia(location.Ext(pattern)) }
+	switch {
+	case len(src.GetFiles()) == 0:
+		return false
+	case jobspec.GivesPaths(spec), src.GetFormat() == pb.Format_FORMAT_FILES, !slices.ContainsFunc(src.GetFiles(), isText):
+		return true
+	}
+	first := spec.GetStages()[0]
+	return first.GetCommand() != "" && jobspec.RunsOf(spec, first) == jobspec.RunsPerBatch && spec.GetBatch() == nil
 }
 
 // lacksCommit reports whether an incremental job has yet to deliver its first result. A retry of its set-aside

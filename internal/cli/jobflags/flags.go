@@ -90,6 +90,20 @@ func repeatable[T any](f *Flags, name, path, placeholder, usage string, parse fu
 	return added
 }
 
+// alias adds a hidden flag that users know from another tool. It passes its value to the flag called ours, and also
+// turns the given switches on.
+func (f *Flags) alias(name, ours string, switches ...string) {
+	flags := f.cmd.Flags()
+	flags.VarPF(settings.Func("text", func(value string) error {
+		err := flags.Lookup(ours).Value.Set(value)
+		for _, name := range switches {
+			err = errors.Join(err, flags.Set(name, "true"))
+		}
+		flags.Lookup(ours).Changed = true
+		return err
+	}), name, "", "like --"+ours).Hidden = true
+}
+
 // inStages makes the flag set its field in each stage that the function pick returns. The flag's field
 // path must start with "stages[].".
 func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {

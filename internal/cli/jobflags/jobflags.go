@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/placeholder"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/sqlsecret"
 )
@@ -99,8 +100,8 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if err := cmp.Or(f.settleFollow(spec), f.checkBatchSize(spec)); err != nil {
 		return nil, err
 	}
-	if f.anyGiven("each-line", "python", "function") && jobspec.LacksInput(spec) && stdinHasData() {
-		ensureSource(spec).Stdin = true
+	if jobspec.LacksInput(spec) && stdinHasData() {
+		f.takeStdin(spec)
 	}
 	job.Warning = cmp.Or(job.Warning, f.ownLimitWarning(spec))
 	if err := listToLines(spec); err != nil {
@@ -131,6 +132,22 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 		return nil, f.translate(job.Queries.placed(faults))
 	}
 	return job, nil
+}
+
+// takeStdin makes standard input the input of a job that names none, if the job plainly takes it line by line. As in
+// GNU parallel, a command with a placeholder such as {} then runs for each line.
+func (f *Flags) takeStdin(spec *pb.JobSpec) {
+	var command string
+	if len(f.steps) > 0 {
+		command = spec.GetStages()[0].GetCommand()
+	}
+	hasPlaceholder := len(placeholder.In(command)) > 0 || placeholder.Names{"line"}.Uses(command, 0)
+	if hasPlaceholder {
+		setField(spec.GetStages()[0].ProtoReflect(), "command_options.each_line", true)
+	}
+	if hasPlaceholder || f.anyGiven("each-line", "python", "function") {
+		ensureSource(spec).Stdin = true
+	}
 }
 
 // stdinHasData reports whether standard input is a pipe or a file, and not a terminal.
@@ -168,6 +185,8 @@ func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 	case spec.GetFollow() != nil && spec.GetStages()[0].GetSql() != "":
 		return errors.New("no input to follow: write FROM input, and name files, a kafka:// URL or - for standard input after the query; " +
 			"files that a query names are lookup tables, and two streams can't be joined")
+	case stdinHasData() && spec.GetStages()[0].GetCommand() != "":
+		return errors.New("no input: add - to pass standard input to the program, or --each-line to run it for each line; or name files, folders or patterns")
 	case stdinHasData():
 		return errors.New("no input: add - to read standard input, or name files, folders or patterns")
 	}

@@ -202,6 +202,7 @@ func (f *Flags) AddSharing() {
 
 func (f *Flags) command() {
 	f.field("each-line", "stages[].command_options.each_line", "run the program once for each line or record, with its values for {}, {1} or {name}").inStages(mapperStages)
+	f.alias("colsep", "csv-delimiter", "each-line")
 	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format").inStages(mapperStages)
 	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default: text, in which JSON and CSV are detected)").inStages(commandStages)
 	f.field("tag", "stages[].command_options.tag", "put each run's values or file name before its output, as columns").inStages(mapperStages)
@@ -214,6 +215,7 @@ func (f *Flags) command() {
 
 func (f *Flags) python() {
 	f.pythonBatches()
+	f.alias("batch-format", "python-batches")
 	f.field("batch-size", "stages[].python_options.size", "with --python-batches, the records in each call (default: by measured speed)").inStages(batchStages)
 	f.field("python-arg", "stages[].python_options.args", "pass a keyword argument to the class or function, such as model=small (repeatable)").inStages(pythonStages)
 	f.field("threads", "stages[].python_options.threads", "run the calls in threads of one process, for a function that mostly waits").inStages(pythonStages)

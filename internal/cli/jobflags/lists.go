@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -18,8 +19,8 @@ import (
 const listMark = ":::"
 
 // ProtectLists inserts "--" before the first ::: list of a command line, so that a list value such as -1 or -rf is
-// not parsed as a flag. It refuses a value that is also one of the command's flags, because the user could mean
-// either.
+// not parsed as a flag. If the command line plainly ends with flags, as in -o out.csv, it moves them before the lists.
+// It refuses any other value that is also one of the command's flags, because the user could mean either.
 func ProtectLists(root *cobra.Command, args []string) ([]string, error) {
 	first := slices.Index(args, listMark)
 	if first < 1 || slices.Contains(args[:first], "--") {
@@ -32,12 +33,50 @@ func ProtectLists(root *cobra.Command, args []string) ([]string, error) {
 	if before := flagNamed(cmd, args[first-1]); before != nil && before.NoOptDefVal == "" {
 		return args, nil // the ::: is the value of the preceding flag
 	}
-	for _, arg := range args[first:] {
-		if name, _, _ := strings.Cut(arg, "="); flagNamed(cmd, strings.TrimRight(name, "0123456789")) != nil || name == "--help" {
-			return nil, fmt.Errorf("%s follows %s, where only values can be: move the flag before the first %[2]s, or write -- there if it is a value", arg, listMark)
+	lists, flags := args[first:], []string(nil)
+	if at := slices.IndexFunc(lists, func(arg string) bool { return flagIn(cmd, arg) != nil || arg == "--help" }); at >= 0 {
+		lists, flags = lists[:at], JoinOptionalValues(lists[at:])
+		if mayListOptions(lists) || !areFlagsWithValue(cmd, flags) {
+			return nil, fmt.Errorf("%s follows %s, where it could be a value: move the flag before the first %[2]s, or write -- there if it is a value", flags[0], listMark)
 		}
 	}
-	return slices.Insert(slices.Clone(args), first, "--"), nil
+	return slices.Concat(args[:first], flags, []string{"--"}, lists), nil
+}
+
+// optionLike matches a value that may belong to a list of a program's options, in which "" stands for no option.
+var optionLike = regexp.MustCompile(`^$|^-[^0-9.]`)
+
+// mayListOptions reports whether the last of some lists is empty so far, or has a value that looks like an option.
+func mayListOptions(lists []string) bool {
+	last := len(lists)
+	for lists[last-1] != listMark {
+		last--
+	}
+	return last == len(lists) || slices.ContainsFunc(lists[last:], optionLike.MatchString)
+}
+
+// areFlagsWithValue reports whether args are only flags of cmd and their values, and at least one flag needs a value.
+// An argument that names a file is no flag, because a pattern such as * may have produced it.
+func areFlagsWithValue(cmd *cobra.Command, args []string) (hasValue bool) {
+	for i := 0; i < len(args); i++ {
+		flag := flagIn(cmd, args[i])
+		if flag == nil || notAnOption(args[i]) != args[i] {
+			return false
+		}
+		needsValue := flag.NoOptDefVal == ""
+		if hasValue = hasValue || needsValue; needsValue && flagNamed(cmd, args[i]) != nil {
+			if i++; i == len(args) || flagIn(cmd, args[i]) != nil {
+				return false
+			}
+		}
+	}
+	return hasValue
+}
+
+// flagIn is like flagNamed, but the argument may include a value, as in --output=x or -j4.
+func flagIn(cmd *cobra.Command, arg string) *pflag.Flag {
+	name, _, _ := strings.Cut(arg, "=")
+	return flagNamed(cmd, strings.TrimRight(name, "0123456789"))
 }
 
 // flagNamed returns the flag that an argument such as --quiet or -q names; nil if there is none.

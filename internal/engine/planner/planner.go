@@ -439,6 +439,7 @@ func (p *planner) sniffOptions() source.Options {
 	options, stages := p.source, p.spec.GetStages()
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
 	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(cmp.Or(p.deps.DryRunOf, p.spec)), p.flagTable()
+	options.NumbersColumns = p.tableName == "" && source.NumbersColumns(cmp.Or(p.deps.DryRunOf, p.spec))
 	return options
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"path"
 	"slices"
 	"strings"
 
@@ -70,7 +71,7 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 }
 
 // noteArchive warns if an archive reaches a program's standard input still packed. Users may not expect that,
-// because a .gz file is decompressed.
+// because a .gz file is decompressed. It also warns if a program that wants a file's own bytes gets them decompressed.
 func (b *builder) noteArchive(s *pb.Stage) {
 	if !b.flow.source {
 		return
@@ -78,6 +79,27 @@ func (b *builder) noteArchive(s *pb.Stage) {
 	if a := b.sniffed.Archive; a != nil && !a.UnpackedBy(s.GetCommand()) {
 		b.addNote(note.PackedInput.New("file", a.File, "kind", a.Kind))
 	}
+	fragments := b.plan.GetFragments()
+	compressed := slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return jobspec.Compresses(f.GetCompression()) })
+	if words := strings.Fields(s.GetCommand()); compressed >= 0 && wantsOwnBytes(words) {
+		b.addNote(note.UnpackedInput.New("program", words[0], "file", b.nameOf(compressed)))
+	}
+}
+
+// wantsOwnBytes reports whether a command's first program computes a checksum, decompresses, or identifies a file.
+func wantsOwnBytes(words []string) bool {
+	const (
+		always      = "md5sum sha1sum sha224sum sha256sum sha384sum sha512sum shasum b2sum b3sum cksum xxhsum file zcat bzcat xzcat zstdcat gunzip bunzip2 unxz unzstd unpigz"
+		compressors = "gzip pigz bzip2 xz zstd"
+	)
+	if len(words) == 0 {
+		return false
+	}
+	isOneOf := func(names string) bool { return slices.Contains(strings.Fields(names), path.Base(words[0])) }
+	decompresses := func(word string) bool {
+		return slices.Contains([]string{"-d", "-dc", "-cd", "-t", "--decompress", "--test"}, word)
+	}
+	return isOneOf(always) || isOneOf(compressors) && slices.ContainsFunc(words, decompresses)
 }
 
 // addProgram adds the step that runs a stage's program.

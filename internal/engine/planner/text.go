@@ -92,8 +92,9 @@ func (p *planner) readCSV(ctx context.Context) error {
 		return err
 	}
 	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, settled)}
+	files.keepDoubtfulHeader(samples, settled)
 	// If no header was found, open all objects, because a batch can't tell a header from a record.
-	if !files.table.Header && !given.HasHeader && p.assumesObjects() {
+	if !files.table.Header && !files.given.HasHeader && p.assumesObjects() {
 		p.source.OpenAll = true
 		return p.sniff(ctx)
 	}
@@ -155,6 +156,21 @@ type csvFiles struct {
 	given  reader.Given
 	starts []fileStart
 	table  *reader.Table
+}
+
+// runsEachLine reports whether a program runs for each of the files' records, and uses no column's name.
+func (f *csvFiles) runsEachLine() bool {
+	return f.tableName == "" && source.RunsEachLine(cmp.Or(f.deps.DryRunOf, f.spec))
+}
+
+// keepDoubtfulHeader makes a doubtful header a record if a program runs for each line. A run too many is easy to
+// see, but a missing run is not.
+func (f *csvFiles) keepDoubtfulHeader(samples []reader.Sample, settled reader.Given) {
+	if f.table.Header && f.table.HeaderInDoubt && f.runsEachLine() {
+		settled.Header, settled.HasHeader, f.given.Header, f.given.HasHeader = false, true, false, true
+		f.table = reader.DetectCSV(samples, settled)
+		f.table.HeaderInDoubt = true
+	}
 }
 
 // nameOf returns a fragment's name for messages.
@@ -335,13 +351,16 @@ func (f *csvFiles) difference(own *reader.Table, s fileStart) string {
 	return ""
 }
 
-// noteSkipped tells the user about a detected preamble and detected comments.
+// noteSkipped tells the user about a detected preamble, detected comments, and a header that gets no run.
 func (f *csvFiles) noteSkipped() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	if t.Skip > f.given.Skip {
 		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), []byte{t.Newline()})
 		f.source.Note(note.SkippedPreamble.New("lines", plural(int64(t.Skip), "line"),
 			"first", strconv.Quote(format.Excerpt(reader.TrimLineEnd(first), shownBytes)), "file", f.nameOf(leader.fragment)))
+	}
+	if t.Header && !f.given.HasHeader && f.runsEachLine() {
+		f.noteGuess(note.SkippedHeader, "file", f.nameOf(leader.fragment))
 	}
 	if t.Comment != f.given.Comment {
 		f.source.Note(note.SkippedComments.New("mark", string(rune(t.Comment))))

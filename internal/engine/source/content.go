@@ -45,6 +45,17 @@ func TakesBytes(spec *pb.JobSpec) bool {
 	return first.GetCommand() != "" && !formats.Of(first.GetCommandOptions().GetInputFormat()).HasColumns() && !first.GetCommandOptions().GetWarm()
 }
 
+// RunsEachLine reports whether a job's first step is a program that runs for each line, and uses no column's name.
+func RunsEachLine(spec *pb.JobSpec) bool {
+	return TakesBytes(spec) && spec.GetStages()[0].GetCommandOptions().GetEachLine()
+}
+
+// NumbersColumns is like RunsEachLine, for a command that has both {1} and {2}.
+func NumbersColumns(spec *pb.JobSpec) bool {
+	two := make(placeholder.Names, 2)
+	return RunsEachLine(spec) && two.Uses(spec.GetStages()[0].GetCommand(), 0) && two.Uses(spec.GetStages()[0].GetCommand(), 1)
+}
+
 // evenRecords returns the first records of a text if it looks like a table, and otherwise nil. It looks like a
 // table if some delimiter splits the first record into several fields, and nine in ten records into the same
 // number.

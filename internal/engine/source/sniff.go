@@ -197,6 +197,8 @@ func (s *sniffer) guess(f *workpb.Fragment, t *traits, head []byte) (err error) 
 		t.format = pb.Format_FORMAT_CSV
 	case s.options.EarlierFormat == pb.Format_FORMAT_CSV, s.options.EarlierFormat == pb.Format_FORMAT_LINES:
 		t.format = s.options.EarlierFormat
+	case s.options.NumbersColumns && strings.ContainsAny(t.first, ",\t;"):
+		t.format = pb.Format_FORMAT_CSV
 	default:
 		t.guessed = true
 	}

@@ -61,6 +61,8 @@ type Options struct {
 	AnyText bool
 	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.
 	AsLines bool
+	// NumbersColumns means that the job uses columns by their numbers, so lines with a delimiter are CSV.
+	NumbersColumns bool
 	// EarlierFormat is the format of earlier runs. It replaces Sniff's guess between CSV and lines.
 	EarlierFormat pb.Format
 	// OpenAll keeps Sniff from assuming that objects are like the sampled ones.

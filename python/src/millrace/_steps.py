@@ -83,7 +83,8 @@ class Steps:
         Args:
             function: Returns a `dict` of arrays, a DataFrame or an Arrow table. An array of the shape
                 (records, 384) becomes one column. A class is made once in each process.
-            batch_size: The records in each call. The default depends on the measured speed.
+            batch_size: The records in each call. By default, calls start with one record and grow with
+                the measured speed, so a statistic of a batch differs between runs.
             batch_format: The type of the argument: `"numpy"` for a `dict` with an array for each column,
                 `"arrow"`, `"pandas"` or `"polars"`.
             **options: The options of the step and of the job.

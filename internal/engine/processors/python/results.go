@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 )
 
@@ -98,6 +99,9 @@ func (t *talk) writeResults(pickles []byte) error {
 			}
 			return t.writeTable(v)
 		}
+		if isBareBool(v) && t.merger == nil && !jobspec.IsGenerated(t.path+":"+t.name) {
+			t.notes.once(t.attempt, note.ReturnsBool, "function", t.name)
+		}
 		if v.kind != kindDict {
 			s.arena = append(s.arena, strValue("line"), *v)
 			*v = value{kind: kindDict, items: s.arena[len(s.arena)-2:]}
@@ -119,6 +123,12 @@ func (t *talk) writeResults(pickles []byte) error {
 		return err
 	}
 	return flush()
+}
+
+// isBareBool reports whether a function has returned a bool, which calls.py sends as {"value": …}.
+func isBareBool(row *value) bool {
+	isPair := row.kind == kindDict && len(row.items) == 2
+	return isPair && row.items[1].kind == kindBool && asString(row.items[0].text) == "value"
 }
 
 // looksLikeTable reports whether all values of a dict are lists or arrays.

@@ -180,8 +180,13 @@ func TestAStreamOverReplacedPartsGetsANote(t *testing.T) {
 	}
 	first := addDay(1)
 	w.afterFirstResult(first, func() {}, func() { _ = first.Process.Signal(syscall.SIGINT) })
-	got := w.interrupted(addDay(2), "new part files have replaced", syscall.SIGINT)
-	if !strings.Contains(got.stderr, "has read in totals") || strings.Contains(got.stderr, "has read in rows") {
+	kind := note.PartsReplaced
+	start, _, _ := strings.Cut(kind.Text, "$")
+	got := w.interrupted(addDay(2), start, syscall.SIGINT)
+	warns := func(folder string) bool {
+		return strings.Contains(got.stderr, kind.New("folder", folder).GetText())
+	}
+	if !warns("totals") || warns("rows") {
 		t.Error(got.stderr)
 	}
 }

@@ -12,7 +12,7 @@ import (
 // Each kind of note must be provoked by some test, which means that the test looks for the kind in Millrace's
 // output. A test that merely constructs the note doesn't count.
 func TestEveryKindIsProvoked(t *testing.T) {
-	use, provoked := regexp.MustCompile(`\bnote\.(\w+)(?:[,)}]|\.(?:Is|In|Caused)\()`), map[string]bool{}
+	use, provoked := regexp.MustCompile(`\bnote\.(\w+)(?:[,)}\n]|\.(?:Is|In|Caused)\()`), map[string]bool{}
 	project := os.DirFS("../..")
 	err := fs.WalkDir(project, ".", func(path string, _ fs.DirEntry, _ error) error {
 		if !strings.HasSuffix(path, "_test.go") {

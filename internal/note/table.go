@@ -127,8 +127,9 @@ var (
 		"the bookmark $bookmark belongs to runs with --$mode, and only they can continue it: keep that flag, choose another $1 or --key, "+
 			"or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
 	CodeChanged = row("code_changed", Notice,
-		"$code has changed since the earlier runs, and only new input gets the new code: $1 deletes the earlier result and reads all input again",
-		deleting(option("overwrite", "true")))
+		"$code has changed since the earlier runs, and only new input gets the new code: to apply it to all input, choose another $1, "+
+			"or run once with $2, which deletes the earlier result",
+		otherOutput, deleting(option("overwrite", "true")))
 	ContinuedStream = row("continued_stream", Hint, "continuing the stream from its bookmark $bookmark")
 	RebuiltWindows  = row("rebuilt_windows", Notice,
 		"$change, so it first reads its input again to build its open windows: they will lack any records that are gone. The output keeps its rows, "+

@@ -321,6 +321,7 @@ func (k *keeper) pass(pieces []sources.Piece) {
 // tick tells the watermark's clock which fragments are quiet, and when the source last answered.
 func (k *keeper) tick() {
 	heard := k.buffer.Heard() // read this first, so that the result of quiet is at least as new
+	k.clock.Rotated = k.buffer.Rotated()
 	k.clock.Update(k.quiet(), heard)
 }
 

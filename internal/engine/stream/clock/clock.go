@@ -35,6 +35,8 @@ type Clock struct {
 	Idle time.Duration `json:"-"`
 	// Patient means that a replay may stall for longer than Idle. See IdleAfter.
 	Patient bool `json:"-"`
+	// Rotated has the files that a newer file has replaced. A replay doesn't continue in them.
+	Rotated map[string]bool `json:"-"`
 	// Highs has the highest time in each file, partition or pipe that is not idle. It is Never before the first
 	// record.
 	Highs map[string]Micros
@@ -77,7 +79,7 @@ func (c *Clock) Written(high Micros, at time.Time) {
 // pause for an hour.
 func (c *Clock) IdleAfter(fragment string) time.Duration {
 	high, known := c.Highs[fragment]
-	if hasRecords := known && high != Never; hasRecords && c.Patient && c.Age >= replayAge {
+	if mayReplay := known && high != Never && !c.Rotated[fragment]; mayReplay && c.Patient && c.Age >= replayAge {
 		return max(c.Idle, c.Age)
 	}
 	return c.Idle

@@ -71,5 +71,8 @@ func TestOnlyAReplayMayStall(t *testing.T) {
 		if got := c.IdleAfter("copy"); got != want || c.IdleAfter("empty") != time.Second {
 			t.Errorf("records of the age %v may pause for %v, want %v", age, got, want)
 		}
+		if c.Rotated = map[string]bool{"copy": true}; c.IdleAfter("copy") != time.Second {
+			t.Errorf("with records of the age %v, a rotated file may pause for %v", age, c.IdleAfter("copy"))
+		}
 	}
 }

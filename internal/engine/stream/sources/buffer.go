@@ -128,6 +128,7 @@ type Buffer struct {
 	unread    map[string]int64     // see setUnread
 	lost      Lost
 	listed    map[string]bool // the fragments whose files exist
+	rotated   map[string]bool // see markRotated
 	forgotten []string        // fragments whose positions the source may drop
 	starved   bool            // none of the waiting pieces is wanted, so one more may be added
 	ended     bool
@@ -149,7 +150,7 @@ type Buffer struct {
 func NewBuffer() *Buffer {
 	return &Buffer{
 		Most: maxBuffer, fragments: map[string]time.Time{}, names: map[string]string{}, unread: map[string]int64{},
-		known:  Known{Files: map[string]KnownFile{}},
+		known: Known{Files: map[string]KnownFile{}}, rotated: map[string]bool{},
 		rested: map[string]time.Time{}, processed: Positions{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1),
 	}
 }

@@ -34,6 +34,7 @@ func (b *Buffer) Forget(fragment string) {
 	delete(b.fragments, fragment)
 	delete(b.rested, fragment)
 	delete(b.names, fragment)
+	delete(b.rotated, fragment)
 	delete(b.known.Files, fragment)
 	delete(b.unread, fragment)
 	b.forgotten = append(b.forgotten, fragment)

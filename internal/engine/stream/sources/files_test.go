@@ -3,6 +3,7 @@ package sources
 import (
 	"context"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -126,6 +127,28 @@ func TestFragmentsHaveTheNamesOfTheirFiles(t *testing.T) {
 		f.gives("b")
 		wantNames("app.log.1")
 	})
+}
+
+func TestAFileIsRotatedOnceItsPathIsTaken(t *testing.T) {
+	for _, renamed := range []string{"app.log.1", "app-old.log", "unlisted"} {
+		synctest.Test(t, func(t *testing.T) {
+			f := follow(t, t.TempDir(), nil)
+			f.write("app.log", 0, "a\n")
+			f.gives("a")
+			old := slices.Collect(maps.Keys(f.at))
+			f.rename("app.log", renamed)
+			f.write("app.other", 0, "b\n")
+			f.gives("b")
+			if synctest.Wait(); len(f.buffer.Rotated()) > 0 {
+				t.Errorf("%s counts as rotated, but there is no new app.log", renamed)
+			}
+			f.write("app.log", 0, "c\n")
+			f.gives("c")
+			if got := slices.Collect(maps.Keys(f.buffer.Rotated())); !slices.Equal(got, old) {
+				t.Errorf("after a rotation to %s, the rotated fragments are %q, want %q", renamed, got, old)
+			}
+		})
+	}
 }
 
 // However log files are rotated or rewritten, each line is delivered once.

@@ -52,7 +52,8 @@ type tail struct {
 	gone     bool // it is no longer listed
 	replaced bool // a file with the same key has replaced it
 
-	truncated bool // see noteTruncated
+	formerPath string // the file's path before any log rotation
+	truncated  bool   // see noteTruncated
 }
 
 // lookUntilSteady repeats look until no file is renamed while it runs.
@@ -115,6 +116,7 @@ func (r *tailer) look(ctx context.Context) error {
 	moved, err := r.admit(ctx, inputs, arrivals)
 	if err == nil {
 		r.to.setPaths(inputs, r.order, moved)
+		r.to.markRotated(r.order)
 		r.reportExisting()
 	}
 	return err
@@ -179,6 +181,7 @@ func (r *tailer) restMissing() {
 func (r *tailer) add(key, id string, listed *workpb.Fragment) *tail {
 	at := r.from[id]
 	t := &tail{key: key, read: at, cutter: cutter{text: r.text, id: id, at: at, name: listed.GetName(), to: r.to}, grew: time.Now()}
+	t.formerPath = formerPath(listed.GetPath())
 	if at > 0 && !r.files.Ends {
 		t.before = []byte{r.text.Newline()} // a position follows a line end
 	}

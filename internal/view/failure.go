@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // WriteFailure writes a failure's message, and then any details that the message doesn't include. The
@@ -54,14 +55,29 @@ func WriteSetAside(to io.Writer, stats *pb.JobStats, hint string) {
 		return
 	}
 	fmt.Fprintf(to, "millrace: %s set aside; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
-	WriteBadRecords(to, stats.GetSkipped())
-	writeUnlisted(to, stats)
+	listed := examplesOf(stats.GetSkipped())
+	WriteBadRecords(to, listed)
+	writeUnlisted(to, bad, len(listed))
 }
 
-// writeUnlisted counts the bad records that the statistics don't list.
-func writeUnlisted(to io.Writer, stats *pb.JobStats) {
-	bad := stats.GetCounters().GetRecordsSkipped()
-	if shown := int64(len(stats.GetSkipped())); shown > 0 && shown < bad {
+// maxExamples is how many bad records with similar errors a summary lists.
+const maxExamples = 5
+
+// examplesOf returns the first maxExamples records of each group of similar errors.
+func examplesOf(records []*pb.BadRecord) (examples []*pb.BadRecord) {
+	seen := map[string]int{}
+	for _, bad := range records {
+		group := protocol.Fingerprint(&pb.Failure{Message: bad.GetReason()})
+		if seen[group]++; seen[group] <= maxExamples {
+			examples = append(examples, bad)
+		}
+	}
+	return examples
+}
+
+// writeUnlisted counts the bad records that a summary doesn't list.
+func writeUnlisted(to io.Writer, bad int64, listed int) {
+	if shown := int64(listed); shown > 0 && shown < bad {
 		fmt.Fprintf(to, "  and %s more\n", Grouped(bad-shown))
 	}
 }
@@ -85,7 +101,7 @@ func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(reason))
 		writeOutput(to, "", bad.GetOutput())
 	}
-	writeUnlisted(to, stats)
+	writeUnlisted(to, failed, len(stats.GetSkipped()))
 }
 
 // WithoutCommand removes the command from the start of a program's failure.

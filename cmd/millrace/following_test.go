@@ -86,7 +86,7 @@ func TestFollowedSurprises(t *testing.T) {
 		},
 		"JSON in a log": {
 			files: map[string]string{"a.log": "{\"id\":1}\n"}, args: []string{"--follow", "--dry-run", "--sql", "SELECT id FROM input", "a.log"},
-			status: 1, said: []string{"the input was read as lines of text"},
+			stdout: "id\n1\n",
 		},
 		"windows that overlap": {
 			files: map[string]string{"a.json": `{"t":"2026-01-01 00:00:05"}` + "\n" + `{"t":"2026-01-01 00:00:15"}` + "\n", "hop.yaml": `

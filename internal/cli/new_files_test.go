@@ -76,7 +76,7 @@ func TestNotesAboutNewFiles(t *testing.T) {
 		{note.AssumedRenamed, rows, "mv in/a.csv in/b.csv; old in/b.csv", rows, nil},
 		{note.WaitingInput, rows, "gzip <in/a.csv >in/a.csv.gz", rows, nil},
 		{note.BrokenLinks, rows, "ln -s none in/b.csv", rows, nil},
-		{note.ChangedFiles, rows, replaced, rows, []string{"1 2", "1"}},
+		{note.ChangedFiles, rows, replaced, rows, []string{"1 2", "1", "2"}},
 		{note.SkippedChanged, rows, replaced, rows + " --if-changed skip", nil},
 		{note.GrownFiles, "--command 'cut -c1' in", "echo 2, >>in/a.csv", "--command 'cut -c1' in", []string{"1 2", "1 1 2", "1"}},
 		{note.ChangedInTotals, "'SELECT sum(n) n FROM input' in", replaced, "'SELECT sum(n) n FROM input' in", []string{"1", "2"}},

@@ -42,6 +42,8 @@
 // # Where each rule is
 //
 //   - What is a file's format? peek in source/sniff.go, FormatOfText in source/content.go.
+//   - When is a .log or .txt file read as JSON or CSV? innerFormats in planner/inner.go.
+//   - Is a file such as README skipped? withoutCompanions in planner/companions.go.
 //   - Which code reads and writes a format? formatCodecs in format/codec.go.
 //   - Which files are refused? foreignFormats in source/foreign.go, lakeFormats in source/lake.go.
 //   - Which members of an archive does a path name? listEntry in source/archive_list.go. How is one read? fill in

@@ -102,10 +102,10 @@ var (
 		otherOutput, rebuildOutput)
 	MarkerMissing = row("marker_missing", Error,
 		"the key \"$key\" stands for earlier runs, but $output lacks their marker: name their output, choose another $1 to read all input again, "+
-			"or run once with $2"+rebuilds, otherKey, rebuildOutput)
+			"or run once with $2"+rebuilds+"$detail", otherKey, rebuildOutput)
 	OutputUnmarked = row("output_unmarked", Error,
 		"$output is not empty, and no bookmark says which input it has: choose another $1, run once with $2 if all of this input is new to it, "+
-			"or with $3"+rebuilds, otherOutput, adoptOutput, rebuildOutput)
+			"or with $3"+rebuilds+"$detail", otherOutput, adoptOutput, rebuildOutput)
 	OutputHasBookmark = row("output_has_bookmark", Error,
 		"$output was written $how --key, with the bookmark $bookmark: do the same to continue those runs; for another job, choose another $1, "+
 			"run once with $2 if all of this input is new to it, or with $3"+rebuilds, otherOutput, adoptOutput, rebuildOutput)
@@ -174,6 +174,7 @@ var (
 		set("source.hive_partitioning", "true"))
 	SkippedHidden = row("skipped_hidden", Warning,
 		"skipped $files $file: names that begin with _ or . are read only if the path or pattern has that character, or with --hidden")
+	SkippedCompanions = row("skipped_companions", Warning, "skipped $files $file")
 	SkippedLinks      = row("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = row("skipped_special", Warning, "skipped $files $file")
 	SkippedCompressed = row("skipped_compressed", Warning,
@@ -274,8 +275,9 @@ var (
 	MisnamedFiles  = row("misnamed_files", Notice, "skipped $files $file: rename it")
 	MoreFiles      = row("more_files", Notice, "left out $files, because one job reads at most $most: run the same command again")
 	ChangedFiles   = row("changed_files", Notice,
-		"left out $files $file: $1 adds all of the new content to the earlier output, and $2 ignores it",
-		addChanged, skipChanged)
+		"left out $files $file: $1 adds all of the new content to the earlier output, $2 ignores it, and $3 deletes the "+
+			"earlier output and builds it from the files that exist now",
+		addChanged, skipChanged, deleting(option("overwrite", "true")))
 	GrownFiles = row("grown_files", Notice,
 		"left out $files $file, because the program gets whole files: if it handles each record alone, as grep does, $1 gives it "+
 			"only the new records; otherwise $2 runs it over the whole file again, and $3 ignores them",

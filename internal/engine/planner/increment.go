@@ -230,6 +230,7 @@ func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Opti
 	if err := p.leaveOutOwnFiles(l, o); err != nil {
 		return nil, err
 	}
+	l.files = p.withoutCompanions(src, l.files)
 	return l, o.Measure(ctx, l.files)
 }
 

@@ -126,10 +126,8 @@ func (p *planner) holdsBack() bool { return len(p.heldBack) > 0 || len(p.holding
 // withMoreObjects returns a new planner for the same job that holds back fewer objects. If the tables have held
 // back objects, the new planner opens all objects of the tables. Otherwise it holds back nothing at all.
 func (p *planner) withMoreObjects() *planner {
-	again := newPlanner(p.job, p.deps)
+	again := p.again()
 	again.opensTables, again.opensAll = true, len(p.holdingTables()) == 0
-	again.lakes.pinned = slices.Concat(p.plan.GetSnapshots(), p.lakes.pinned)
-	again.now, again.planOnly, again.measured, again.finished = p.now, p.planOnly, p.measured, p.finished
 	return again
 }
 

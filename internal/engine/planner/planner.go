@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"slices"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -121,6 +122,14 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 	return p
 }
 
+// again returns a new planner for another try at the same job.
+func (p *planner) again() *planner {
+	next := newPlanner(p.job, p.deps)
+	next.lakes.pinned = slices.Concat(p.plan.GetSnapshots(), p.lakes.pinned)
+	next.now, next.planOnly, next.measured, next.finished, next.linesAs = p.now, p.planOnly, p.measured, p.finished, p.linesAs
+	return next
+}
+
 func (p *planner) useOutputOf(job *workpb.JobContext) {
 	p.target = target.Staging(p.deps.Roots, p.deps.Network, job)
 	p.output = target.Of(p.deps.Roots, p.deps.Network, job)
@@ -142,6 +151,9 @@ func (p *planner) run(ctx context.Context) (*workpb.Plan, error) {
 		for _, n := range p.finished { // a refused job has no plan, so put its notes into the error
 			failed.Detail.Message = n.GetText() + "; then: " + failed.Error()
 		}
+	}
+	if inner := p.innerFormats(err); len(inner) > 0 {
+		return p.runWithInner(ctx, inner, err)
 	}
 	return plan, err
 }
@@ -239,6 +251,9 @@ type planner struct {
 	opensAll    bool               // nothing is held back
 	opensTables bool               // no objects of the tables are held back
 	tableQuery  string             // the only query that reads this planner's table; empty if all objects are needed
+
+	linesAs map[string]pb.Format // see innerFormats; nil in the first try
+	reloads bool                 // this planner describes a table that a stream lists again
 
 	readsMedia bool // all input files have media extensions, so the format is "files"
 }
@@ -421,6 +436,7 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 	if fragments, err = p.unpackArchives(ctx, fragments); err != nil {
 		return err
 	}
+	fragments = p.withoutCompanions(p.spec.GetSource(), fragments)
 	if len(p.spec.GetSource().GetLists()) > 0 {
 		p.readLists(fragments)
 		return p.placeOutputs(fragments)
@@ -440,6 +456,7 @@ func (p *planner) sniffOptions() source.Options {
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
 	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(cmp.Or(p.deps.DryRunOf, p.spec)), p.flagTable()
 	options.NumbersColumns = p.tableName == "" && source.NumbersColumns(cmp.Or(p.deps.DryRunOf, p.spec))
+	options.LinesAs = p.linesAs[p.tableName]
 	return options
 }
 

@@ -180,7 +180,7 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	}
 	files := &planner{
 		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries, lakes: p.lakes,
-		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes,
+		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes, linesAs: p.linesAs, reloads: t.GetReloads(),
 		source: source.Options{
 			Roots: p.deps.Roots, Network: p.deps.Network, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads,
 			NoMembers: p.source.NoMembers, TempDir: p.deps.TempDir, MaxCopyBytes: p.deps.TempBytes,

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/bookmark"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
@@ -254,6 +255,10 @@ func (o *opening) refusal(kind *note.Kind) *pb.Note {
 	if o.draft.Name != "" {
 		how = "without"
 	}
+	detail := ""
+	if _, isFolder := o.output.(FileTarget); isFolder {
+		detail = ". If this folder is a compacted copy of the earlier output, only copy the marker file " + source.BookmarkPrefix + "* into it from the old folder"
+	}
 	commit := func(m *workpb.BookmarkMarker) string { return fmt.Sprintf("%d (%s)", m.GetNumber(), m.GetTag()) }
-	return kind.New("output", output, "sink", field, "bookmark", id, "key", o.draft.Name, "how", how, "found", commit(found), "known", commit(done))
+	return kind.New("output", output, "sink", field, "bookmark", id, "key", o.draft.Name, "how", how, "found", commit(found), "known", commit(done), "detail", detail)
 }

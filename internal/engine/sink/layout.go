@@ -178,7 +178,8 @@ func (f *layout) taken(name string) error {
 }
 
 func (f *layout) holdsInput(input string) error {
-	return processor.Fatal("the output folder %s holds %s, which is input: overwriting would remove it; name another folder", f.path, input)
+	return processor.Fatal("the output folder %s holds %s, which is input: overwriting would remove it; name another folder. "+
+		"To compact a folder, write a new one with --single, copy any %s* file into it, and then swap the two", f.path, input, source.BookmarkPrefix)
 }
 
 // names numbers the files, unless they are named after their inputs. It returns a map with true for each

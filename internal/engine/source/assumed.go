@@ -33,7 +33,7 @@ type nameKind struct {
 
 func (s *sniffer) kindOf(f *workpb.Fragment) nameKind {
 	compression, _ := jobspec.CompressionOf(location.WithoutQuery(f.GetPath()))
-	return nameKind{cmp.Or(s.Format, FormatCalled(f.GetPath())), compression}
+	return nameKind{cmp.Or(s.Format, s.called(f)), compression}
 }
 
 // peekAll gives each file its traits.

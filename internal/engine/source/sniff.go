@@ -25,6 +25,9 @@ import (
 type Sniffed struct {
 	// Format of all files; never unspecified.
 	Format pb.Format
+	// Inner is JSON or CSV if the files are lines only by their names, and look like that format. Otherwise it is
+	// unspecified.
+	Inner pb.Format
 	// Columns is nil for a format whose types are guessed.
 	Columns []*workpb.Column
 	// Documents means that the JSON doesn't have one record per line, so the files can't be cut.
@@ -72,6 +75,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	for _, t := range s.traits {
 		s.Packed, s.Archive = cmp.Or(s.Packed, t.packed), cmp.Or(s.Archive, t.archive)
 	}
+	s.settleRotated()
 	s.settleGuesses()
 	if err := s.agree(); err != nil {
 		return nil, err
@@ -79,6 +83,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	s.FirstLines = make([]string, len(fragments))
 	for i, t := range s.traits {
 		s.Documents, s.FirstLines[i] = s.Documents || t.document, t.first
+		s.Inner = cmp.Or(s.Inner, t.inner)
 	}
 	for _, f := range fragments {
 		hasChecksum := f.Member != nil && f.Member.Crc32 != nil // only a sequential read can verify the checksum
@@ -112,12 +117,13 @@ type sniffer struct {
 // traits is what the name and the start of one file show.
 type traits struct {
 	format   pb.Format
-	guessed  bool   // the choice of CSV or lines rests only on the content
-	fields   int    // fields per line, if the file is guessed to be lines but may be a table
-	first    string // see Sniffed.FirstLines
-	blocks   bool   // see format.Codec.HasBlocks
-	document bool   // see Sniffed.Documents
-	packed   error  // see Sniffed.Packed
+	inner    pb.Format // see Sniffed.Inner
+	guessed  bool      // the choice of CSV or lines rests only on the content
+	fields   int       // fields per line, if the file is guessed to be lines but may be a table
+	first    string    // see Sniffed.FirstLines
+	blocks   bool      // see format.Codec.HasBlocks
+	document bool      // see Sniffed.Documents
+	packed   error     // see Sniffed.Packed
 	archive  *Archive
 }
 
@@ -142,7 +148,7 @@ func (s *sniffer) peek(i int) error {
 	}
 	binary := binaryFormat(head)
 	t.packed, t.archive = foreignProblem(f, head), archiveOf(f, head)
-	t.format = cmp.Or(s.Format, binary, FormatCalled(f.GetPath()))
+	t.format = cmp.Or(s.Format, binary, s.called(f))
 	if hasBlocks := format.CodecOf(t.format).HasBlocks; hasBlocks != nil {
 		t.blocks = hasBlocks(head)
 	}
@@ -162,6 +168,8 @@ func (s *sniffer) peek(i int) error {
 		if err := s.guess(f, t, head); err != nil {
 			return err
 		}
+	} else if namedLines := t.format == pb.Format_FORMAT_LINES && s.Format != t.format; namedLines && i < SampleFiles {
+		t.inner = innerFormat(head)
 	}
 	table := formats.Of(t.format).Types == formats.Guessed
 	if isUTF16(head) && !formats.Of(s.Format).Binary() || table && isBareUTF16(head) {

@@ -63,6 +63,8 @@ type Options struct {
 	AsLines bool
 	// NumbersColumns means that the job uses columns by their numbers, so lines with a delimiter are CSV.
 	NumbersColumns bool
+	// LinesAs replaces the format of the files whose names mean lines, unless it is unspecified.
+	LinesAs pb.Format
 	// EarlierFormat is the format of earlier runs. It replaces Sniff's guess between CSV and lines.
 	EarlierFormat pb.Format
 	// OpenAll keeps Sniff from assuming that objects are like the sampled ones.

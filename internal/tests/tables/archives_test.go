@@ -60,11 +60,11 @@ const (
 
 func TestAnArchiveOfSeveralFormatsSaysHowToListIt(t *testing.T) {
 	u := newUser(t)
-	u.write("README", "About the data\n")
+	u.write("NOTES", "About the data\n")
 	u.write("a.csv", "id,name\n1,Ann\n")
-	u.shell("tar -czf set.tgz README a.csv")
+	u.shell("tar -czf set.tgz NOTES a.csv")
 	u.refused(`--format files 'SELECT path, size FROM input' 'set.tgz/'`, "run", "FROM input", "set.tgz")
-	u.prints("path,size\nset.tgz/README,15\nset.tgz/a.csv,14\n", "run", "--format", "files", "SELECT path, size FROM input", "set.tgz/")
+	u.prints("path,size\nset.tgz/NOTES,15\nset.tgz/a.csv,14\n", "run", "--format", "files", "SELECT path, size FROM input", "set.tgz/")
 }
 
 func TestArchivesGiveTheAnswersOfTheirFiles(t *testing.T) {

@@ -57,8 +57,10 @@ var flagHabits = []habit{
 	{"u", "user", ""},
 	{"o output", "json", ""},
 	{"server", "join", ""},
-	{"csv json markdown", "output-format", ""}, // DuckDB writes these with one dash
 	{"0 null", "command", "name the files with a pattern such as '**/*.txt', or pipe into: xargs -0 millrace run --command PROGRAM -- :::"},
+	{"csv json", "output-format", ""}, // DuckDB writes these with one dash
+	{"markdown", "output-format", noMarkdown},
+	{"c", "sql", "a query needs no flag, as in millrace run 'SELECT 42'; for a program, use --command"},
 	{"bar eta progress", "command", "leave it out; a terminal shows progress unless you add --quiet"},
 	{"joblog", ifChangedFlag, "leave it out; millrace list shows every run, and millrace dead list ID its failures"},
 	{"resume resume-failed retry-failed continue", ifChangedFlag, "use millrace retry, or --key NAME from the first run on; both run only the failed and unfinished work; for input that grows, use --incremental"},
@@ -87,6 +89,9 @@ var flagHabits = []habit{
 	{"no-sign-request", "format", "leave it out; without credentials, requests are not signed"},
 	{"recursive", "format", "leave it out; a folder is read with its subfolders"},
 }
+
+// noMarkdown is advice for a user who asks for a table in Markdown.
+const noMarkdown = "Millrace writes no Markdown; --output-format table draws a table that you can paste into a code block"
 
 // withFlagNote attaches a note to the error for an unknown flag. The note's value "flag" holds the flag's name.
 func withFlagNote(err error) error {

@@ -29,6 +29,20 @@ func TestHabitsOfGNUParallelGetHints(t *testing.T) {
 	w.want(w.run("a\n", "run", "--command", "cat"), 2, "", "add - ")
 }
 
+func TestHabitsOfDuckDBAndKubectlGetHints(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	for typed, hint := range map[string]string{
+		"-c": "needs no flag", "-markdown": "no Markdown", "--output-format markdown": "no Markdown",
+		"-o json": "--output-format", "-o r.md": "can't write .md", "--format json": "--output-format",
+	} {
+		w.want(w.run("", w.words("run 'SELECT 42' "+typed)...), 2, "", hint)
+	}
+	w.want(w.run("SELECT 42", "run"), 2, "", `"$(cat)"`)
+	w.want(w.run("", "run", "COPY (SELECT 42) TO 'a.json' (ARRAY true)"), 2, "", "jq -s")
+	w.want(w.run("", "run", "SELECT 42", "-o", "json/"), 0, "")
+}
+
 func TestHabitsForOtherMachinesGetHints(t *testing.T) {
 	w := newWorld(t, nil)
 	for typed, hint := range map[string]string{

@@ -24,7 +24,7 @@ var jobFlagsInBrief = []commonFlag{
 	{"python", "call a Python function for each record"},
 	{"shell", "allow pipes and variables in --command"},
 	{"table", "add another file as a table for the query"},
-	{"output", "write the result to a file or a folder"},
+	{"output", "write a file (a.csv); other names are folders, in the input's format or as in 'lake/*.parquet'"},
 	{"format", "the input's format, if it is not detected"},
 	{"max-bad", "set up to this many bad records aside"},
 	{"follow", "keep reading as the input grows"},

@@ -41,7 +41,11 @@ const filesHelp = `Files are read in the order given, and a pattern's matches in
 format and compression are detected. All relative paths start at the working
 directory. An argument that names an existing file is never taken for a query.
 
-In a query, plain text has one column, line. You can also select filename.
+In a query, plain text has one column, line. You can also select filename. JSON
+or CSV in a .log or .txt file is read as such if the query names its columns.
+
+A zip or tar file works as a folder: name a.zip, or some of its members, as in
+'a.zip/**/*.csv'. A README or LICENSE beside the data is skipped.
 
 Input and output can be in a bucket (s3://, gs://, az://), and input also on the
 web (https://). Credentials come from where the cloud's own tools take them,
@@ -109,7 +113,8 @@ kafka_time.
 For windows, group by time_bucket(size, ts), time_buckets(size, hop, ts) or
 session_start(gap, ts). DISTINCT ON (id) drops duplicates. Programs and
 functions use as many slots as they need. No checkpoint has their variables, so
-keep totals in a query.
+keep totals in a query. If a query follows a function, declare the function's
+result, as in --python f.py:parse --columns 'ts TIMESTAMP, status INT' --sql ….
 
   # Count requests per minute in a growing log
   millrace run access.csv --follow --sql "SELECT count(*) AS n,

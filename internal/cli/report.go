@@ -102,7 +102,9 @@ func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
 		names += ", compressed text such as csv.gz and json.zst, delta for a table in a folder, or files for a file from each record's path and content"
 	}
 	cmd.Flags().Var(settings.Func("format", func(s string) error {
-		if *format = s; s != "" && !slices.Contains(formats, s) {
+		if *format = s; s == "markdown" || s == "md" {
+			return errors.New(noMarkdown)
+		} else if s != "" && !slices.Contains(formats, s) {
 			return fmt.Errorf("%q is not one of %s", s, names)
 		}
 		return nil

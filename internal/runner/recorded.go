@@ -332,7 +332,7 @@ func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupte
 	case note.AlertRefused.Caused(job.GetFailure()) && !job.GetHasEarlierResult():
 		return "the next run takes its place"
 	case api.Ended(job.GetState()) && !job.GetRetriable() && !api.HasResult(job):
-		return "it ended while its files were moved into place"
+		return "it ended while its result was committed to the output"
 	case c.header.HasBatches:
 	case c.pipeIsClosed() && !interrupted: // Ctrl-C also ends a pipe's reader
 		return "the reader of its output had read enough"

@@ -115,7 +115,9 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	default:
 		if only, fixed := fixedCopyOptions[v.Name]; !fixed {
 			return errors.New("is not supported: the options are " + strings.Join(copyOptions, ", "))
-		} else if !strings.EqualFold(v.Text, only) {
+		} else if isDefault := strings.EqualFold(v.Text, only); !isDefault && v.Name == "array" {
+			return errors.New("is not supported: JSON is written with one object per line; for an array, pipe --output-format json through jq -s")
+		} else if !isDefault {
 			return fmt.Errorf("is supported only with its default, %q: leave it out", only)
 		}
 	}

@@ -42,6 +42,15 @@ func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 	return nil
 }
 
+// readsNoFile reports whether a job starts with a valid query that needs no input, and has no tables.
+func readsNoFile(ctx context.Context, spec *pb.JobSpec) bool {
+	if jobspec.HasInput(spec) || jobspec.LacksInput(spec) {
+		return false
+	}
+	_, err := catalog.FirstTables(ctx, spec)
+	return err == nil && len(catalog.Tables(ctx, spec)) == 0
+}
+
 // numberRange matches a range such as {000..099}. WebDataset uses such ranges to name its shards.
 var numberRange = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(.*)\{(\d{1,9})\.\.(\d{1,9})\}(.*)$`) })
 

@@ -178,8 +178,14 @@ func (f *Flags) jobFileAsInput(inputs []string) string {
 func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 	switch {
 	case len(spec.GetStages()) == 0:
+		other := "to look at files, use millrace describe"
+		if stdinHasData() && !jobspec.HasInput(spec) {
+			other = `for a query on standard input, write ` + f.cmd.CommandPath() + ` "$(cat)"`
+		}
 		return fmt.Errorf("nothing to do: give a query, a .sql file or a job file as the first argument, "+
-			"or one of --sql, --command, --python and --function; to look at files, use millrace describe\nSee: %s --help", f.cmd.CommandPath())
+			"or one of --sql, --command, --python and --function; %s\nSee: %s --help", other, f.cmd.CommandPath())
+	case f.anyGiven("format") && readsNoFile(context.Background(), spec):
+		return errors.New("--format is for the input, but the query reads no file: for the result's format, use --output-format")
 	case !jobspec.LacksInput(spec):
 		return checkQueryInputs(context.Background(), spec)
 	case spec.GetFollow() != nil && spec.GetStages()[0].GetSql() != "":

@@ -141,7 +141,7 @@ func (f *Flags) stream() {
 	}
 	f.field("latency", "follow.latency", "the target time from a record's arrival to its result (default 200ms)")
 	f.field("late", "follow.late", "how late a record can be and still count in its window (default 1s)")
-	f.field("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s)")
+	f.field("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s; if the records are over a minute old, their age)")
 	flag(f, "since", "source.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseValue[*pb.Since])
 	flag(f, "until", "", "now", "read to the current end of the input, as an ordinary job and not as a stream", parseUntil).apply = func(*pb.JobSpec, any) {} // see settleFollow
 	f.field("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
@@ -150,7 +150,7 @@ func (f *Flags) stream() {
 }
 
 func (f *Flags) sink() {
-	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, 'out/*.csv.gz', s3://bucket/out/), to a table (postgres://user@host/db?table=name, iceberg://host/namespace/table, the folder of a Delta table), to a topic (kafka://host:9092/topic?key=column), or to standard output (-)")
+	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, 'out/*.csv.gz', s3://bucket/out/), to a table (postgres://user@host/db?table=name, iceberg://host/namespace/table, the folder of a Delta table), to a topic (kafka://host:9092/topic?key=column), or to standard output (-). A name without a format's extension is a folder. A new folder gets the input's format, or else CSV; -o 'lake/*.parquet' chooses one")
 	f.ifExists("overwrite", pb.IfExists_IF_EXISTS_OVERWRITE, "replace the output file, or everything in the output folder or table, once the result is complete")
 	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing; new files get the folder's format, columns and partitions")
 	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "in a partitioned folder, replace only the partitions that the result has rows for")

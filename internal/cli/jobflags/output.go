@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
@@ -101,6 +102,11 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return resolveWebhook(spec.GetSink())
 	case overwrites && repeats(spec) && printsResult(spec.GetSink()):
 		spec.Sink.Files, spec.StartOver = nil, true
+	case slices.Contains(documentExtensions, strings.ToLower(location.Ext(path))) && f.makesFolderByDefault(path):
+		return fmt.Errorf("can't write %s files: name a file such as out.csv, or redirect standard output; for a folder, write %s/", location.Ext(path), path)
+	case slices.Contains(formatWords, path) && f.makesFolderByDefault(path):
+		return fmt.Errorf("-o names the output, so -o %s would make a folder with that name: choose the format with --output-format, "+
+			"or name a file (-o out.parquet) or a folder (-o %[1]s/)", path)
 	case !f.anyGiven("output"), namesFolder(path):
 		return f.resolveFolder(spec.GetSink())
 	case f.anyGiven("output-name"):
@@ -125,6 +131,25 @@ func (f *Flags) resolveOutput(job *Job) error {
 		}
 	}
 	return nil
+}
+
+// formatWords are the values with which -o chooses a format in tools such as kubectl.
+var formatWords = strings.Fields("json jsonl ndjson csv tsv parquet arrow table yaml markdown")
+
+// documentExtensions name text files that no format writes. Unlike those of source.Unwritable, they are allowed in
+// --output-name, where a query may write such files as lines.
+var documentExtensions = strings.Fields(".md .markdown .htm .rst .tex .toml .sql")
+
+// makesFolderByDefault reports whether --output is a new path, and no slash or flag shows that the user means a
+// folder.
+func (f *Flags) makesFolderByDefault(path string) bool {
+	if !f.anyGiven("output") || endsAsFolder(path) || location.IsURL(path) {
+		return false
+	}
+	info, err := os.Stat(path)
+	isFolder := err == nil && info.IsDir() || strings.Contains(path, "*")
+	choosesFormat := f.OutputFormat != nil && *f.OutputFormat != "" && slices.Contains(formatWords, path)
+	return !isFolder && !choosesFormat && !f.anyGiven("output-name", "partition-by", "single", "append", "overwrite-partitions")
 }
 
 // printsResult reports whether a sink from the flags stands for standard output. Such a sink has no options other
